@@ -39,7 +39,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from bench.common.netns import NamespaceError
 from bench.common.processes import results_directory
@@ -58,7 +58,6 @@ BASELINE_S = 25.0
 SETTLE_S = 30.0
 TIMEOUT_S = 400.0
 
-T = TypeVar("T")
 Result = dict[str, Any]
 
 
@@ -119,7 +118,7 @@ class Pool:
         self.wait_for_steps(1 + MIN_STEPS, began)
         return [end - start for start, end in pairwise(self.step_ends(began))]
 
-    def wait_for(self, condition: Callable[[], T], what: str) -> T:
+    def wait_for[T](self, condition: Callable[[], T], what: str) -> T:
         """Return the first true result of `condition`. Exit if that takes too long, or a host's program ends."""
         deadline = time.monotonic() + TIMEOUT_S
         while not (result := condition()):

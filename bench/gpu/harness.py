@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -19,7 +19,6 @@ from outlast.audit import audit
 from outlast.core.events import read_events
 from outlast.trainer.commands.demo import Check
 
-T = TypeVar("T")
 PART_TIMEOUT_S = 300.0
 """The time limit for one part."""
 
@@ -116,7 +115,7 @@ class Harness:
             with suppress(subprocess.TimeoutExpired):  # a process stuck in the GPU driver can't be killed
                 process.wait(10.0)
 
-    def wait(self, poll: Callable[[], T | None], description: str) -> T:
+    def wait[T](self, poll: Callable[[], T | None], description: str) -> T:
         """Poll until the result is truthy and return it, or raise `TimeoutError` at the part's deadline."""
         while not (result := poll()):
             if time.monotonic() > self._part_deadline:

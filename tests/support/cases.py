@@ -4,27 +4,23 @@ A test's directory and the marker `essential` decide which checks run it. The fu
 variations to a test that runs anyway. Only the marker `only_in_full` leaves a test to the nightly check alone.
 """
 
-from typing import TypeVar
-
 import pytest
-
-T = TypeVar("T")
 
 _is_release = False
 _is_full = False
 
 
-def in_release(*cases: T) -> list[T]:
+def in_release[T](*cases: T) -> list[T]:
     """Return the cases with `--release` or `--full`, and otherwise an empty list."""
     return list(cases) if _is_release else []
 
 
-def in_full(*cases: T) -> list[T]:
+def in_full[T](*cases: T) -> list[T]:
     """Return the cases with `--full`, and otherwise an empty list."""
     return list(cases) if _is_full else []
 
 
-def by_check(default: T, *, release: T | None = None, full: T | None = None) -> T:
+def by_check[T](default: T, *, release: T | None = None, full: T | None = None) -> T:
     """Return the value for the running check, such as a number of seeds or a list of cases.
 
     Args:

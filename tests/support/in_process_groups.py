@@ -9,7 +9,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -21,8 +21,6 @@ from outlast.core.semisync.strategy import SemiSync
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 
-T = TypeVar("T")
-
 
 class ThreadWorld:
     """A fixed number of threads that take turns, and can gather values from each other."""
@@ -33,7 +31,7 @@ class ThreadWorld:
         self._error: BaseException | None = None
         self._gathered: defaultdict[int, dict[int, Any]] = defaultdict(dict)
 
-    def run(self, work: Callable[["ThreadExchange"], T]) -> list[T]:
+    def run[T](self, work: Callable[["ThreadExchange"], T]) -> list[T]:
         """Call `work` in each thread, and return the results by rank. The first exception ends all of them."""
 
         def run_rank(rank: int) -> T:
@@ -51,7 +49,7 @@ class ThreadWorld:
             raise self._error
         return [future.result() for future in futures]
 
-    def all_gather(self, sequence_number: int, rank: int, value: T) -> list[T]:
+    def all_gather[T](self, sequence_number: int, rank: int, value: T) -> list[T]:
         """Return every thread's value for one collective. The other threads run while this one waits."""
         values = self._gathered[sequence_number]
         values[rank] = value
@@ -73,7 +71,7 @@ class ThreadExchange(Exchange):
         """The bytes sent by `swap`."""
         self._collectives = 0
 
-    def _all_gather(self, value: T) -> list[T]:
+    def _all_gather[T](self, value: T) -> list[T]:
         self._collectives += 1
         return self._world.all_gather(self._collectives, self.rank, value)
 
@@ -117,7 +115,7 @@ class ThreadCoordinator(LocalCoordinator):
         by = {name: to_ranges(indices) for name, indices in leases.items()}
         self.sync.commit(totals, by=by, sent_bytes=exchange.sent_bytes)
 
-    def submit(self, work: Callable[[Exchange], T]) -> Future[T]:
+    def submit[T](self, work: Callable[[Exchange], T]) -> Future[T]:
         """Exchange immediately, which gives the same result as an overlapped exchange."""
         future = Future[T]()
         future.set_result(work(self._exchange))

@@ -20,7 +20,7 @@ import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from forked import TORCH, Forked, ForkServer
@@ -49,7 +49,6 @@ SCRIPT = PROGRAMS_DIR / "readme_loop.py"
 _SCRIPT_FLAGS = {"training__steps": "steps", "training__min_unit_ms": "min-microbatch-ms"}
 """The script's flags for the settings that it shares with the built-in trainer."""
 
-T = TypeVar("T")
 Event = dict[str, Any]
 
 
@@ -195,7 +194,7 @@ def children(pid: int) -> list[int]:
     return [int(p) for p in subprocess.run(["pgrep", "-P", str(pid)], capture_output=True).stdout.split()]
 
 
-def eventually(what: Callable[[], T | None], why: str, timeout_s: float = TIMEOUT_S) -> T:
+def eventually[T](what: Callable[[], T | None], why: str, timeout_s: float = TIMEOUT_S) -> T:
     """Poll `what` and return its first true value. On timeout, fail with the description `why`."""
     time.sleep(0)  # so that a unit test, which must not sleep, fails even if the value is true at once
     deadline = time.monotonic() + timeout_s

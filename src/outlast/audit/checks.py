@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from outlast.audit.numerics_versions import Versions, bitwise_equal, values_agree
 from outlast.audit.record_store import group_by
@@ -27,7 +27,6 @@ from outlast.core.run_dir.run_identity import MIXED_HARDWARE, display_name, igno
 
 Invariant = Literal["events", "config", "steps", "units", "samples", "weights", "bits", "digests"]
 
-Compared = TypeVar("Compared", Commit, Validation)
 
 SCHEDULE_FIELDS = ("samples", "tokens", "units", "lr")
 """Commit fields that are equal in every attempt at a step, in either accumulation mode."""
@@ -358,7 +357,9 @@ def _check_validation_losses(run: RecordedRun) -> Iterator[Finding]:
             yield Finding(step, "bits", text)
 
 
-def _first_mismatch(run: RecordedRun, records: Sequence[Compared], field: str) -> tuple[Compared, Compared] | None:
+def _first_mismatch[Compared: (Commit, Validation)](
+    run: RecordedRun, records: Sequence[Compared], field: str
+) -> tuple[Compared, Compared] | None:
     """Return the first two of `records` that disagree on `field`, or None if all agree.
 
     Each record is compared with the first record written by each version of outlast.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from itertools import chain, islice, repeat
 from operator import attrgetter
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from outlast.audit.range_set import RangeSet, union
 from outlast.audit.records import (
@@ -21,7 +21,6 @@ from outlast.audit.records import (
     Fragment,
     Plan,
     Quorum,
-    R,
     Record,
     Round,
     Unit,
@@ -35,11 +34,8 @@ _BUCKET_STEPS = 32
 _PACKED_KINDS = (Unit, Commit, Round, Quorum, Plan, Fragment, Digest)
 """The kinds of records that are compressed."""
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-def group_by(items: Iterable[V], key: Callable[[V], K]) -> dict[K, list[V]]:
+def group_by[V, K](items: Iterable[V], key: Callable[[V], K]) -> dict[K, list[V]]:
     """Return the items with each key, in their given order."""
     groups: dict[K, list[V]] = {}
     for item in items:
@@ -51,7 +47,7 @@ def _encode_set(numbers: frozenset[int] | RangeSet) -> str:
     return str(numbers) if isinstance(numbers, RangeSet) else to_ranges(numbers)
 
 
-class _Block(Generic[R]):
+class _Block[R: Record]:
     """Consecutive records of one kind and one process, compressed."""
 
     __slots__ = ("data", "first_t", "kind", "life", "steps")
@@ -66,7 +62,7 @@ class _Block(Generic[R]):
         self.data = zlib.compress(text.encode(), 3)
 
 
-class _UnpackedBlock(Generic[R]):
+class _UnpackedBlock[R: Record]:
     """The records of a block, as objects."""
 
     def __init__(self, block: _Block[R]) -> None:
@@ -97,7 +93,7 @@ class BlockCache:
         self.unpack: Callable[[_Block[Any]], _UnpackedBlock[Any]] = lru_cache(16 + 4 * num_groups)(_UnpackedBlock)
 
 
-class PackedRecords(Sequence[R]):
+class PackedRecords[R: Record](Sequence[R]):
     """One process's records of one kind, compressed. Appended records become visible after `flush`."""
 
     def __init__(self, cache: BlockCache) -> None:
@@ -147,7 +143,7 @@ class PackedRecords(Sequence[R]):
         return self.iter_from(0)
 
 
-def iter_from(records: Sequence[R], index: int) -> Iterator[R]:
+def iter_from[R: Record](records: Sequence[R], index: int) -> Iterator[R]:
     """Iterate over the records from an index on, without reading the earlier ones."""
     if isinstance(records, PackedRecords):
         return records.iter_from(index)
@@ -201,7 +197,7 @@ class RecordLog:
             if isinstance(records, PackedRecords):
                 records.flush()
 
-    def all(self, kind: type[R]) -> Sequence[R]:
+    def all[R: Record](self, kind: type[R]) -> Sequence[R]:
         """Return the records of type `kind`, including its subclasses, in order."""
         if kind not in self._by_kind:
             found = [self._by_code[code] for stored, code in self._codes.items() if issubclass(stored, kind)]
@@ -222,7 +218,7 @@ class RecordLog:
         return self.select(Record)
 
 
-class RecordsByStep(Mapping[int, list[R]]):
+class RecordsByStep[R: Record](Mapping[int, list[R]]):
     """A view of several processes' records of one compressed kind, grouped by ascending step.
 
     Args:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from types import NoneType
-from typing import Any, TypeVar, dataclass_transform, get_args
+from typing import Any, dataclass_transform, get_args
 
 from outlast.audit.labels import Labels
 from outlast.audit.range_set import RangeSet
@@ -80,12 +80,11 @@ class Record:
     life: str = ""
 
 
-R = TypeVar("R", bound=Record)
 _DECLARATIONS: dict[type[Record], type] = {}
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True)
-def _event(declaration: type) -> Callable[[type[R]], type[R]]:
+def _event[R: Record](declaration: type) -> Callable[[type[R]], type[R]]:
     """Return a decorator that makes a class the dataclass for the events of one declaration."""
 
     def register(cls: type[R]) -> type[R]:
@@ -518,7 +517,7 @@ def read_record(event: Mapping[str, Any]) -> tuple[Record, int] | None:
     return _build_record(Round if is_round else GROUP_KINDS[kind], event, sys.intern(f"g{group}:{life}")), group
 
 
-def new_record(kind: type[R], values: Iterable[tuple[str, Any]]) -> R:
+def new_record[R: Record](kind: type[R], values: Iterable[tuple[str, Any]]) -> R:
     """Create a record from the names and values of all its fields, twice as fast as a frozen dataclass's `__init__`."""
     record = object.__new__(kind)
     record.__dict__.update(values)
@@ -539,7 +538,7 @@ def event_fields(kind: type[Record]) -> dict[str, tuple[Validator, Any]]:
     return fields
 
 
-def _build_record(kind: type[R], event: Mapping[str, Any], life: str) -> R:
+def _build_record[R: Record](kind: type[R], event: Mapping[str, Any], life: str) -> R:
     values = [
         (name, read_field(event, name, read) if name in event or default is dataclasses.MISSING else default)
         for name, (read, default) in event_fields(kind).items()

@@ -20,7 +20,6 @@ from outlast.audit.records import (
     Heal,
     LeftOut,
     Nondeterminism,
-    R,
     Record,
     Round,
     Shares,
@@ -46,19 +45,19 @@ class Incarnation(RecordLog):
         self.name = name
         self.group = group
 
-    def first(self, kind: type[R]) -> R | None:
+    def first[R: Record](self, kind: type[R]) -> R | None:
         """Return this group process's first event record of type `kind`, or None."""
         return next(iter(self.all(kind)), None)
 
-    def first_after(self, kind: type[R], t: float) -> R | None:
+    def first_after[R: Record](self, kind: type[R], t: float) -> R | None:
         """Return the first event record of type `kind` that was written after time `t`, or None."""
         return next(self.after(kind, t), None)
 
-    def after(self, kind: type[R], t: float) -> Iterator[R]:
+    def after[R: Record](self, kind: type[R], t: float) -> Iterator[R]:
         """Iterate over the event records of type `kind` that were written after time `t`."""
         return iter_from(self.all(kind), count_until(self.all(kind), t))
 
-    def latest(self, kind: type[R], t: float) -> R | None:
+    def latest[R: Record](self, kind: type[R], t: float) -> R | None:
         """Return the last event record of type `kind` that was written at or before time `t`, or None."""
         n = count_until(self.all(kind), t)
         return self.all(kind)[n - 1] if n else None
@@ -114,7 +113,7 @@ class RecordedRun:
     is_uploaded: bool = False
     is_silent: bool = False
 
-    def all(self, kind: type[R]) -> Iterator[R]:
+    def all[R: Record](self, kind: type[R]) -> Iterator[R]:
         """Iterate over the groups' event records of type `kind`, including its subclasses, by incarnation."""
         return chain.from_iterable(x.all(kind) for x in self.incarnations)
 

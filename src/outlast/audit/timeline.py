@@ -7,7 +7,7 @@ from itertools import accumulate, chain
 from operator import attrgetter
 
 from outlast.audit.record_store import group_by
-from outlast.audit.records import Committed, Heal, R, Retry, Start
+from outlast.audit.records import Committed, Heal, Record, Retry, Start
 from outlast.audit.run_model import Incarnation, RecordedRun
 
 _FIRST_T = attrgetter("first_t")
@@ -49,7 +49,7 @@ class Timeline:
                 nodes = [child for i in nodes for child in (2 * i, 2 * i + 1)]
         return [self._by_start[i] for i in nodes]
 
-    def earliest(self, t: float, find: Callable[[Incarnation], R | None]) -> R | None:
+    def earliest[R: Record](self, t: float, find: Callable[[Incarnation], R | None]) -> R | None:
         """Return the earliest record that `find` returns for any incarnation. `find` must only look after time `t`."""
         later = range(bisect_right(self._by_start, t, key=_FIRST_T), len(self._by_start))
         best: R | None = None

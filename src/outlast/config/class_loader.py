@@ -10,14 +10,11 @@ import sys
 import traceback
 from pathlib import Path
 from types import ModuleType
-from typing import TypeVar
 
 from outlast.errors import ConfigError
 
-T = TypeVar("T")
 
-
-def load_class(setting: str, spec: str, base: type[T], package: str = "") -> type[T]:
+def load_class[T](setting: str, spec: str, base: type[T], package: str = "") -> type[T]:
     """Import the class that a setting names, searching the working directory first.
 
     Args:

@@ -7,7 +7,6 @@ the next one must save that model, and not train on. Nor may a host that repeats
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from outlast.config.context.training_context import TrainingContext
 from outlast.core.run_dir.checkpoint_files import SCRIPT_END, newest_unverified_step
@@ -18,8 +17,6 @@ from outlast.programs.data.open_source import stored_metadata
 from outlast.utils.background import run_briefly
 from outlast.utils.files import bounded_json
 from outlast.utils.messages.log import logger
-
-T = TypeVar("T")
 
 
 def may_reopen(context: TrainingContext) -> bool:
@@ -48,7 +45,7 @@ def may_reopen(context: TrainingContext) -> bool:
     return False
 
 
-def read_ending(run_dir: Path, store: str, read: Callable[[], T]) -> T | None:
+def read_ending[T](run_dir: Path, store: str, read: Callable[[], T]) -> T | None:
     """Return what a store records of a run's end. Only a directory in the middle of the run can do without that.
 
     Raises:

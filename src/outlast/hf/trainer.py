@@ -13,7 +13,7 @@ process.
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -39,10 +39,8 @@ from outlast.hf.subclasses import embedding_trainers, trl
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.processes.rank_env import RankEnv
 
-T = TypeVar("T", bound=Trainer)
 
-
-def survive(trainer: T, **options: Any) -> T:
+def survive[T: Trainer](trainer: T, **options: Any) -> T:
     """Make a trainer's `train()` fault-tolerant, and return the trainer.
 
     Args:

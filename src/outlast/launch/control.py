@@ -4,7 +4,7 @@ import contextlib
 import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.core.run_dir import checkpoint_files
@@ -22,8 +22,6 @@ from outlast.utils.messages.plain_text import single_line
 
 RESPONSE_TIMEOUT_S = 30.0
 """Maximum wait for a response. It doesn't apply to `leave`, which waits until the groups have exited."""
-
-Target = TypeVar("Target", int, str)
 
 
 class ControlServer:
@@ -229,7 +227,9 @@ def kill_command(args: Sequence[str]) -> int:
     return EXIT_OK
 
 
-def _route(run_dir: Path, targets: Sequence[Target]) -> list[tuple[list[ControlSocket], list[Target]]]:
+def _route[Target: (int, str)](
+    run_dir: Path, targets: Sequence[Target]
+) -> list[tuple[list[ControlSocket], list[Target]]]:
     """Assign the groups or processes named in a command to the launchers that run them.
 
     Returns (control sockets to try in order, targets) pairs.

@@ -12,7 +12,7 @@ import functools
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
@@ -47,10 +47,8 @@ from outlast.utils.patching import replaced
 from outlast.utils.processes.rank_env import RankEnv
 from outlast.utils.processes.signals import NOTICE_SIGNALS, program_handlers
 
-T = TypeVar("T")
 
-
-def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
+def survive[T](trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
     """Make a trainer's `fit` fault-tolerant, and return the trainer.
 
     Args:

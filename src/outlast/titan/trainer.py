@@ -4,7 +4,7 @@ import inspect
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torchtitan.tools import utils
@@ -20,13 +20,11 @@ from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.messages.log import logger
 from outlast.utils.patching import replaced
 
-T = TypeVar("T")
-
 _SET_BY_CONFIG = {"model", "others", "steps", "data", "epochs", "variables", "microbatches", "units", "mesh"}
 """The parameters of `outlast.run` that come from the trainer."""
 
 
-def survive(
+def survive[T](
     trainer: T,
     *,
     data_shards: int | None = None,

@@ -10,15 +10,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import TypeVar
 
 import torch
 
 from outlast.config.class_loader import load_class
 from outlast.core.gradients.numerics.rng import RngState
 from outlast.utils.messages.log import STDERR, logger
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -124,7 +121,7 @@ class Callbacks:
                 self._active.remove(callback)
 
 
-def _call_guarded(name: str, call: Callable[[], T]) -> T | None:
+def _call_guarded[T](name: str, call: Callable[[], T]) -> T | None:
     """Call user code and return its result. If it raises, log a warning and return None."""
     with preserve_global_state():
         try:

@@ -8,15 +8,13 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 POLL_INTERVAL_S = 0.1
 """Interval between checks of whether to abandon the call."""
 
-T = TypeVar("T")
 
-
-def run_cancellable(
+def run_cancellable[T](
     call: Callable[[], T], check_cancelled: Callable[[], Exception | None], name: str | None = None
 ) -> T:
     """Run a call in a daemon thread and return its result, or raise its exception.
@@ -37,13 +35,13 @@ def run_cancellable(
     return future.result()
 
 
-def run_with_timeout(call: Callable[[], T], timeout_s: float, message: str = "timed out") -> T:
+def run_with_timeout[T](call: Callable[[], T], timeout_s: float, message: str = "timed out") -> T:
     """Return the result of a call, or abandon it and raise `TimeoutError` with the message if it takes too long."""
     deadline_s = time.monotonic() + timeout_s
     return run_cancellable(call, lambda: TimeoutError(message) if time.monotonic() > deadline_s else None)
 
 
-def run_briefly(call: Callable[[], T], timeout_s: float = 20.0) -> T | None:
+def run_briefly[T](call: Callable[[], T], timeout_s: float = 20.0) -> T | None:
     """Return the result of a call that the caller can do without, or None if it fails or takes too long."""
     with suppress(Exception):
         return run_with_timeout(call, timeout_s)
@@ -61,7 +59,7 @@ class DaemonThreadPool:
         self._calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]()
         self._lock = threading.Lock()
 
-    def submit(self, call: Callable[..., T], *args: Any) -> Future[T]:
+    def submit[T](self, call: Callable[..., T], *args: Any) -> Future[T]:
         """Start a call, or queue it if the most threads are busy. Thread-safe.
 
         Once the call has returned, the pool no longer refers to it or to its arguments.
@@ -89,7 +87,7 @@ class DaemonThreadPool:
             self._idle.append(None)
 
 
-def run_into_future(future: Future[T], call: Callable[[], T]) -> None:
+def run_into_future[T](future: Future[T], call: Callable[[], T]) -> None:
     """Run a call and store its result or exception in a future."""
     try:
         future.set_result(call())

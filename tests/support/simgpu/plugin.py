@@ -100,19 +100,19 @@ def _failing_on_hazards(monitor: Monitor) -> Iterator[None]:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
     with _failing_on_hazards(item.config.stash[_MONITOR]):
         return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     with _failing_on_hazards(item.config.stash[_MONITOR]):
         return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Function) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Function) -> Generator[None]:
     """Run a test. Besides hazards, fail it if it should have trained on the GPU but did so on the CPU."""
     monitor = item.config.stash[_MONITOR]
     kernels_before = monitor.backward_kernels()

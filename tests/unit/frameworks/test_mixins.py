@@ -23,7 +23,7 @@ class AbstractFirst(abc.ABC, Trainer):
     pass
 
 
-class GenericFirst(Generic[TypeVar("T")], Trainer):
+class GenericFirst(Generic[TypeVar("T")], Trainer):  # noqa: UP046 - `Generic` must be the first base
     pass
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from torch import Tensor
 
@@ -17,7 +17,6 @@ from outlast.core.gradients.interface import Totals
 if TYPE_CHECKING:
     from outlast.core.replication.protocol.leases import LeaseTable
 
-T = TypeVar("T")
 
 FIRST_MICROBATCH = "computing its first microbatch"
 """The reason that a starting group passes to `Coordinator.busy`. The lighthouse sends this value to its peers."""
@@ -150,14 +149,14 @@ class Coordinator:
         """
         return own
 
-    def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
+    def exchange[T](self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
         """Run `work`, which communicates with the groups of `position`, between two steps. Return None if that fails.
 
         `microbatches` is how many a peer may have to compute first, which sets the timeout.
         """
         return None
 
-    def submit(self, work: Callable[[Exchange], T]) -> Future[T] | None:
+    def submit[T](self, work: Callable[[Exchange], T]) -> Future[T] | None:
         """Run a function that communicates with peers in the background. Return its future, or None without peers."""
         return None
 

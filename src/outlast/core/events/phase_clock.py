@@ -5,10 +5,9 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Literal, TypeVar
+from typing import Literal
 
 Phase = Literal["computing", "evaluating", "data", "exchanging"]
-T = TypeVar("T")
 
 REPORT_INTERVAL_S = 5.0
 """The least time between two reports, except for the last."""
@@ -64,7 +63,7 @@ def discard_exchange_time() -> None:
     _clock.seconds.pop("exchanging", None)
 
 
-def timed_steps(steps: Iterable[T], report: Callable[[dict[Phase, float]], object]) -> Iterator[T]:
+def timed_steps[T](steps: Iterable[T], report: Callable[[dict[Phase, float]], object]) -> Iterator[T]:
     """Yield steps, and report the total seconds by phase from the start of the first to the end of the latest."""
     totals = dict[Phase, float]()
     reported_at = time.perf_counter()

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal, NewType, Protocol, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, NewType, Protocol, Unpack, cast, overload
 
 if TYPE_CHECKING:
     from outlast.core.events import kinds
 
-R = TypeVar("R", covariant=True)
 
 UncheckedKind = NewType("UncheckedKind", str)
 """A kind with any fields. It is private to one command, or its fields were checked where they were put together."""
 
 
-class Emit(Protocol[R]):
+class Emit[R](Protocol):
     """A function that writes an event, given its kind and the fields that are declared for that kind.
 
     If the type checker says that a declared kind isn't an `UncheckedKind`, the call lacks a field or has an extra one.
@@ -112,6 +111,6 @@ class Emit(Protocol[R]):
     def __call__(self, kind: UncheckedKind, /, **fields: Any) -> R: ...
 
 
-def typed_emit(method: Callable[..., R]) -> Emit[R]:
+def typed_emit[R](method: Callable[..., R]) -> Emit[R]:
     """Return a method `(self, kind, **fields)` unchanged, but with the signature of `Emit`."""
     return cast("Emit[R]", method)

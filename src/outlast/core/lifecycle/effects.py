@@ -6,11 +6,9 @@ All ranks of a group get the same result for a request.
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, TypeVar
+from typing import Any
 
 from outlast.core.lifecycle.commit_id import CommitId
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -201,11 +199,11 @@ Effect = (
     | CopyOutputs
     | Publish
 )
-Stage = Generator[Effect, Any, T]
+type Stage[T] = Generator[Effect, Any, T]
 """A generator that yields effects, is sent their results, and returns a `T`."""
 
 
-def drive(stage: Stage[T], perform: Callable[[Effect], Any]) -> T:
+def drive[T](stage: Stage[T], perform: Callable[[Effect], Any]) -> T:
     """Run a stage to its end, with a function that performs each effect, and return the stage's result."""
     result = None
     while True:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from outlast.config import host_port
 from outlast.core.network import tcp_info
@@ -50,8 +50,6 @@ _SILENT = "accepts a connection, but doesn't answer"
 
 _small_segment_hosts = set[str]()
 """The hosts whose paths have dropped this process's large packets."""
-
-SocketT = TypeVar("SocketT", bound=socket.socket)
 
 
 class UnreachableError(OSError):
@@ -326,7 +324,7 @@ def shut_down(sock: socket.socket) -> None:
 _parent_sockets = weakref.WeakValueDictionary[int, socket.socket]()
 
 
-def close_in_children(sock: SocketT) -> SocketT:
+def close_in_children[SocketT: socket.socket](sock: SocketT) -> SocketT:
     """Have forked children close their copy of a socket, and return the socket.
 
     Otherwise a DataLoader's worker would keep a dead rank's port and connections open.

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -29,7 +29,6 @@ from outlast.utils.host.sockets import raise_open_file_limit
 from outlast.utils.messages.credentials import excerpt
 from outlast.utils.processes.rank_env import RankEnv
 
-T = TypeVar("T")
 _SHORT_BYTES = 256
 """The size in bytes up to which a value is gathered directly, instead of its hash. Most values in a step fit."""
 
@@ -133,7 +132,7 @@ class Ranks:
         dist.all_reduce(count, group=self.group)
         return bool(count.item())
 
-    def all(self, value: T) -> list[T]:
+    def all[T](self, value: T) -> list[T]:
         """All-gather a JSON-serializable value, and return the values in rank order. Equal ones are one object.
 
         A long value is sent once, however many ranks have it.
@@ -162,7 +161,7 @@ class Ranks:
         self.sum_(joined := _to_tensor(b"".join(data if r == self.rank else bytes(n) for r, n in enumerate(sizes))))
         return [part.numpy().tobytes() for part in joined.split(sizes)]
 
-    def by_stage(self, value: T) -> list[T]:
+    def by_stage[T](self, value: T) -> list[T]:
         """Return the JSON-serializable value that the first rank of each pipeline stage has passed, in stage order."""
         if self.layout is None or self.layout.size("pp") == 1:
             return [self.first(value)]
@@ -176,7 +175,7 @@ class Ranks:
         """
         return next((f"rank {r}: {e}" if self.size > 1 else e for r, e in enumerate(self.all(text)) if e), "")
 
-    def first(self, value: T) -> T:
+    def first[T](self, value: T) -> T:
         """Broadcast a JSON-serializable value from rank 0, and return it."""
         return self.wait_first(lambda: value)
 
@@ -207,7 +206,7 @@ class Ranks:
         if text:
             raise next((kind for kind in (StorageError, StoppedError) if kind.exit_code == code), UserError)(text)
 
-    def wait_first(
+    def wait_first[T](
         self,
         call: Callable[[], T],
         beat_s: float = 1.0,
@@ -252,7 +251,7 @@ class Ranks:
         self._broadcast_bytes = max(end + end // 4, size - size // 8, _SHORT_BYTES)
         return received[8:end]
 
-    def by_first(self, call: Callable[[], T], patience: Callable[[], AbstractContextManager[Any]]) -> T | None:
+    def by_first[T](self, call: Callable[[], T], patience: Callable[[], AbstractContextManager[Any]]) -> T | None:
         """Run a slow call on rank 0 while the other ranks wait. Return its result on rank 0, and None elsewhere.
 
         Args:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import xxhash
 
@@ -52,8 +52,6 @@ from outlast.utils.background import run_briefly
 if TYPE_CHECKING:
     from outlast.core.replication.transport.bucket_store import BucketStore
 
-
-T = TypeVar("T")
 
 MAX_VALUES = 50
 """How many plain values of the state a quorum request quotes, for error messages. It has short hashes of the others."""
@@ -416,9 +414,9 @@ class ReplicatedCoordinator(Coordinator):
         others = {peer: address for peer, address in peers.items() if peer != self.name or self.ranks.rank}
         return self._leader_results.fetch(step, name, self.leadership[0], others)
 
-    def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
+    def exchange[T](self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
         return self.connection.collectives.exchange(work, microbatches)
 
-    def submit(self, work: Callable[[Exchange], T]) -> Future[T] | None:
+    def submit[T](self, work: Callable[[Exchange], T]) -> Future[T] | None:
         plan = self._attempt
         return self.connection.collectives.submit(work, plan) if plan and plan.exchange else None

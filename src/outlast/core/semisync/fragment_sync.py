@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -30,8 +29,6 @@ from outlast.core.semisync.average import EncodedChunk, average_, average_in_buc
 from outlast.core.semisync.exact_values import Values
 from outlast.core.semisync.outer_state import OuterState
 from outlast.core.semisync.outliers import UpdateSize, Verdict, exclude_outliers
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -280,7 +277,7 @@ class FragmentExchanger:
         self.unsent_tokens[fragment] -= mean.local_weight
         outer.recent_norms[fragment] = mean.verdict.recent
 
-    def _on_exchanging_ranks(self, call: Callable[[], T]) -> T | None:
+    def _on_exchanging_ranks[T](self, call: Callable[[], T]) -> T | None:
         """Call a function on the ranks that communicate with other groups. The rest get None, or its error."""
         return self._ranks.by_first(call, self._context.coordinator.busy) if self._via_rank_zero else call()
 

@@ -8,7 +8,7 @@ Only settings on a fixed list are written or read. None of them names a class, a
 import dataclasses
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from outlast.config import Settings, is_folder, job_token
 from outlast.config.settings import leaf_fields, leaf_values
@@ -32,8 +32,6 @@ _SHARED_KEYS = (
 )
 _ALWAYS_SHARED = ("fault_tolerance.group_size", "fault_tolerance.detection")
 """The settings that have another default at launch."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -115,7 +113,7 @@ def write_settings(bucket: str, settings: SharedSettings, should_replace: Callab
         _retrying(bucket, lambda: remote.publish(NAME, data))
 
 
-def _retrying(bucket: str, request: Callable[[], T]) -> T:
+def _retrying[T](bucket: str, request: Callable[[], T]) -> T:
     def on_failure(error: Exception, delay_s: float) -> None:
         if is_permanent(error) or isinstance(error, NotADirectoryError | FileExistsError):
             raise ConfigError(

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from statistics import median_low
-from typing import Any, TypeVar
+from typing import Any
 
 from outlast.core.events import SCRIPT_TRAINER, kinds
 from outlast.utils.messages.formatting import join_some
@@ -15,9 +15,6 @@ ETA_COMMITS = 20
 """The number of recent commits from which the remaining time is estimated."""
 STALL_FACTOR = 4.0
 """A commit that takes this many times longer than usual shows a stall, and not the speed of training."""
-
-Amount = TypeVar("Amount", bound=Any)
-"""A number or an array of numbers."""
 
 
 class StepShape:
@@ -52,10 +49,11 @@ class StepShape:
         self._max_groups_at = event["t"]
         self.max_groups = event.get("max_groups", self._num_microbatches)
 
-    def measure(self, tokens: Amount, steps: Amount) -> tuple[Amount, str]:
+    def measure[Amount: Any](self, tokens: Amount, steps: Amount) -> tuple[Amount, str]:
         """Return an amount of training in the unit in which rates are shown, and that unit.
 
         The unit is tokens for the built-in trainer. For a user's program it is samples, or steps if those are unknown.
+        The amounts are numbers or arrays of numbers.
         """
         if self.counts_tokens:
             return tokens, "tokens"

@@ -6,7 +6,7 @@ import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from outlast.config import job_token
 from outlast.core.run_dir.run_lock import GONE_S
@@ -25,8 +25,6 @@ REQUEST_TIMEOUT_S = 15.0
 MIN_WRITE_INTERVAL_S = 1.0
 """GCS and R2 accept one write per second to an object."""
 MAX_FILE_BYTES = 1 << 20
-
-T = TypeVar("T")
 
 
 class SharedFiles(Protocol):
@@ -225,7 +223,7 @@ class StoreFiles:
                 f"{self.location}"
             ) from None
 
-    def _request(self, call: Callable[[], T]) -> T:
+    def _request[T](self, call: Callable[[], T]) -> T:
         try:
             result = run_with_timeout(call, REQUEST_TIMEOUT_S, f"no answer in {REQUEST_TIMEOUT_S:g} s")
             self.answered_at = time.monotonic()

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from operator import attrgetter
-from typing import Self, TypeVar
+from typing import Self
 
 from outlast.launch.outputs.names import parent_of, root_of
 from outlast.launch.outputs.records import (
@@ -43,7 +43,6 @@ from outlast.launch.outputs.records import (
     key_of,
 )
 
-T = TypeVar("T")
 _TIME = attrgetter("time_ns")
 
 
@@ -451,7 +450,7 @@ def compact(records: Iterable[Record], ctimes_ns: Collection[int], traceless: Co
     return [*latest.values()]
 
 
-def _with_copied_fields(value: T) -> T:
+def _with_copied_fields[T](value: T) -> T:
     result = copy.copy(value)
     vars(result).update({name: copy.copy(each) for name, each in vars(value).items()})
     return result

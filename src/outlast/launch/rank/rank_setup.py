@@ -7,7 +7,7 @@ import uuid
 import torch.distributed as dist
 
 from outlast.config import FaultToleranceSettings, host_and_port, lighthouse_address
-from outlast.config.settings import S
+from outlast.config.settings import Settings
 from outlast.config.timeouts import Timeouts
 from outlast.core.network.addresses import RANK_INTERFACE
 from outlast.errors import ConfigError
@@ -42,7 +42,7 @@ def uses_nccl(settings: FaultToleranceSettings) -> bool:
     return settings.enable and settings.process_group == "nccl"
 
 
-def configure_network(config: S, rank_env: RankEnv) -> S:
+def configure_network[S: Settings](config: S, rank_env: RankEnv) -> S:
     """Resolve the configured network address, restrict connections to it, and return the updated config.
 
     The collectives of a group on a single host are restricted to loopback.

@@ -123,7 +123,7 @@ class EpochLoop:
         """Return the number of steps that `len(loader)` implies. Like that, raise `TypeError` if it is unknown."""
         return self._feed.epoch_steps or math.ceil(len(self._feed.data) / self._feed.microbatches)
 
-    def steps(self, variables: Callable[[], Any] | None) -> Generator[tuple[int, Step], None, None]:
+    def steps(self, variables: Callable[[], Any] | None) -> Generator[tuple[int, Step]]:
         """Yield the remaining steps of the current epoch, each with its index."""
         feed = self._feed
         sequence = self._sequence

@@ -13,7 +13,7 @@ and its mask must.
 import random
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,7 +23,6 @@ from outlast.core.gradients.numerics.rng import generator_states, load_generator
 from outlast.programs.data.batch_contents import hash_batch
 from outlast.programs.data.generator_search import GeneratorSearch
 
-T = TypeVar("T")
 _MAX_USER_SEED_BITS = 96
 """NumPy takes 128 bits from the operating system if it gets no seed. Users choose much smaller numbers."""
 
@@ -54,7 +53,7 @@ class PrivateGenerators:
         self.user_seeds = self._read_seeds() | self.user_seeds
         return self.user_seeds
 
-    def call(self, function: Callable[[], T], seed: int) -> T:
+    def call[T](self, function: Callable[[], T], seed: int) -> T:
         """Call a function with all generators seeded, then restore their states.
 
         A function may create a generator on first use, and draw from it before it could be seeded. The call is then
@@ -81,7 +80,7 @@ class PrivateGenerators:
             self._search = GeneratorSearch(self._roots)
         return self._search.generators
 
-    def _call_seeded(self, function: Callable[[], T], seed: int, generators: Mapping[str, Any]) -> T:
+    def _call_seeded[T](self, function: Callable[[], T], seed: int, generators: Mapping[str, Any]) -> T:
         """Seed some generators, call a function once, and restore their states."""
         states = generator_states(generators)
         first_path_by_state = dict[int, str]()

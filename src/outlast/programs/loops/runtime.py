@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from types import TracebackType
-from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Literal, ParamSpec, Self
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import Nest
@@ -22,7 +22,6 @@ Ending = Literal["exhausted", "break", "return", "exit"]
 """How a script can leave its outermost loop, other than by an error. A finished run leaves it in the same way."""
 
 P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class LoopRuntime:
@@ -139,7 +138,7 @@ class PlainLoop:
         return value
 
 
-def _interrupting(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def _interrupting[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     @wraps(method)
     def call(loop: Any, *args: P.args, **kwargs: P.kwargs) -> T:
         with loop.runtime.interrupting():

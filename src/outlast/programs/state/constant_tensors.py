@@ -5,7 +5,6 @@ groups agree on it, whenever they check and however often they were restarted.
 """
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 import xxhash
 from torch import Tensor
@@ -13,8 +12,6 @@ from torch import Tensor
 from outlast.core.checkpoint.serialization import flatten
 from outlast.core.gradients.numerics.tensor_hash import digest_inputs
 from outlast.core.parallel import Ranks
-
-T = TypeVar("T")
 
 
 def content_hash(t: Tensor, on_gpu: bool | None = None) -> str:
@@ -106,7 +103,7 @@ def agreed(hashes: dict[str, str], ranks: Ranks) -> dict[str, str]:
     return {name: h for name, h in hashes.items() if all(other.get(name) == h for other in gathered)}
 
 
-def _gather(value: T, ranks: Ranks) -> list[T]:
+def _gather[T](value: T, ranks: Ranks) -> list[T]:
     return [value] if ranks.layout else ranks.all(value)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from outlast.launch.replicas.restart_policy import describe_exit
 from outlast.tools.healthcheck.results import WorkerFailure
@@ -17,8 +17,6 @@ from outlast.utils.processes.parent_death import die_with_parent
 from outlast.utils.processes.process_handle import ProcessHandle
 from outlast.utils.processes.signals import block_stop_signals
 
-Name = TypeVar("Name")
-T = TypeVar("T")
 KILL_TIMEOUT_S = 10.0
 """Seconds to wait for a killed process to exit. A process that is stuck in a broken driver never does."""
 
@@ -29,7 +27,7 @@ class _Process:
     connection: Connection
 
 
-def run_in_forks(jobs: Mapping[Name, Callable[[], T]], limit_s: float) -> dict[Name, T | WorkerFailure]:
+def run_in_forks[Name, T](jobs: Mapping[Name, Callable[[], T]], limit_s: float) -> dict[Name, T | WorkerFailure]:
     """Run each job in a fork of this process, which must not have started threads or computed with torch.
 
     Args:

@@ -15,7 +15,7 @@ from typing import NoReturn
 import torch
 
 from outlast.config import Settings
-from outlast.config.settings import S
+from outlast.config.settings import Settings
 from outlast.core.checkpoint.writer import write_checkpoint_files
 from outlast.core.engine.engine import Engine
 from outlast.core.engine.local_coordinator import LocalCoordinator
@@ -34,7 +34,7 @@ from outlast.tools.replay.request import DONE, READY, ReplayRequest
 INCARNATION = "replay"
 
 
-def on_this_host(config: S, request: ReplayRequest) -> S:
+def on_this_host[S: Settings](config: S, request: ReplayRequest) -> S:
     """Return settings that train in the scratch directory, without peers."""
     return replace(
         config,

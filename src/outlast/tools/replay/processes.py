@@ -23,7 +23,7 @@ class ReplayFailedError(UserError):
     """A rank has exited or hangs. The message is its last line of output, or says what happened to it."""
 
 
-def run_ranks(request: ReplayRequest, env: Mapping[str, str], stall_s: float) -> Generator[dict[str, Any], None, None]:
+def run_ranks(request: ReplayRequest, env: Mapping[str, str], stall_s: float) -> Generator[dict[str, Any]]:
     """Start a group's ranks on this host, and yield their events until they are done. Closing the iterator kills them.
 
     Args:

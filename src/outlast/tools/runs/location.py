@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from typing import TypeVar
 
 from outlast.config.store_urls import absolute_location, check_store, is_folder
 from outlast.core.store.client.remote_fs import RemoteFS, explain_read_errors
@@ -23,9 +22,6 @@ NUM_SAMPLED = 16
 EVENT_FILE = re.compile(r"(?:trainings/(\d+)/)?events/((?:g\d+|launch|branch)(?:\.[\w-]+)*)\.jsonl")
 """Matches an event log or a chunk, and captures the number of a later training and the file's stem."""
 _IDENTITY_FILES = ("run.json", "run_id")
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 @dataclass(frozen=True)
@@ -158,7 +154,7 @@ def find_runs(prefix: str, max_depth: int) -> list[str]:
     return sorted(f"{prefix}/{directory}".rstrip("/") for directory in runs)
 
 
-def in_parallel(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
+def in_parallel[T, R](call: Callable[[T], R], items: Iterable[T]) -> list[R]:
     """Return the results of a call for all items, in their order. After an error or Ctrl-C, no further call begins."""
     executor = ThreadPoolExecutor(MAX_PARALLEL_REQUESTS)
     try:

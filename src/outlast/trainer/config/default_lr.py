@@ -2,12 +2,9 @@
 
 import dataclasses
 from pathlib import Path
-from typing import TypeVar
 
 from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.trainer.config.sections import Config, Model, Optimizer
-
-C = TypeVar("C", bound=Config)
 
 FINE_TUNING_LR = 2e-5
 """Typical AdamW learning rate for full fine-tuning. The pretraining default would damage a trained model."""
@@ -24,7 +21,7 @@ def starts_from_weights(m: Model) -> bool:
     return is_hub_id(m.path) or (path.is_dir() and any(path.glob("*.safetensors")))
 
 
-def with_default_lr(c: C, earlier: float | None) -> C:
+def with_default_lr[C: Config](c: C, earlier: float | None) -> C:
     """Return the config with a fine-tuning learning rate if the run starts from pretrained weights.
 
     Args:

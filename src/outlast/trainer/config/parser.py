@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from outlast.config.settings import from_values
 from outlast.config.sources.flags import split_flags
@@ -13,10 +12,8 @@ from outlast.trainer.config.default_lr import with_default_lr
 from outlast.trainer.config.sections import Config
 from outlast.trainer.config.validation import check_config
 
-C = TypeVar("C", bound=Config)
 
-
-def load_config(
+def load_config[C: Config](
     file: str | Path | None, args: Sequence[str] = (), cls: type[C] = Config, prog: str = "outlast", check: bool = True
 ) -> C:
     """Parse a TOML file and `--section.key=value` arguments into a validated config.
@@ -40,7 +37,7 @@ def load_config(
     return config
 
 
-def build_config(decision: Decision, cls: type[C]) -> C:
+def build_config[C: Config](decision: Decision, cls: type[C]) -> C:
     """Return the config with the decided values, and with the defaults that depend on those."""
     config: C = from_values(cls, decision.values)
     if decision.origin("optimizer.lr") is Origin.DEFAULT:

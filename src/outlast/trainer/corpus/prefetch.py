@@ -3,12 +3,9 @@
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Prefetcher(Generic[T]):
+class Prefetcher[T]:
     """Loads ranges of samples in the background before they are requested.
 
     Args:

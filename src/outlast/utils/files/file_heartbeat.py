@@ -21,7 +21,6 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from outlast.utils.files.owner_death import OwnerTimeout, Silence, is_dead
 
@@ -31,9 +30,6 @@ MIN_SILENCE_S = 5.0
 """Minimum number of seconds that a heartbeat file must be seen unchanged before its process can count as dead."""
 _POLL_S = 0.1
 _MAX_OBSERVED = 4096
-
-File = TypeVar("File")
-T = TypeVar("T")
 
 
 def boot_id() -> str:
@@ -110,7 +106,7 @@ def last_heartbeat(file: Path) -> float | None:
         raise
 
 
-class SilenceTimer(Generic[File, T]):
+class SilenceTimer[File, T]:
     """Times the silence of heartbeat files over several calls, without waiting.
 
     Args:

@@ -21,9 +21,6 @@ protocols need different timeouts, because a mistake costs them different things
 """
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -40,7 +37,7 @@ class OwnerTimeout:
 
 
 @dataclass(frozen=True)
-class Silence(Generic[T]):
+class Silence[T]:
     """An owner's last heartbeat, and for how long an observer has seen no other.
 
     Attributes:

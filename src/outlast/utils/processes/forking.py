@@ -1,4 +1,4 @@
-"""Forks without the warning that Python 3.12 and later give in a process with several threads."""
+"""Forks without the warning that Python gives in a process with several threads."""
 
 import os
 import warnings

@@ -4,15 +4,13 @@ import threading
 from collections.abc import Callable, Iterable, Sequence, Sized
 from concurrent import futures
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 
 from outlast.core.gradients.exchange.interface import Exchange
 from outlast.core.gradients.exchange.microbatch_stats import IncompleteStepError, StepCounters
-
-T = TypeVar("T")
 
 
 class Chunks(Protocol):
@@ -102,7 +100,7 @@ class Overlap:
         for event in self._events[chunk]:
             torch.cuda.current_stream(self._buffer.device).wait_event(event)
 
-    def _wait_for(self, get: Callable[[], T | None]) -> T:
+    def _wait_for[T](self, get: Callable[[], T | None]) -> T:
         with self._changed:
             self._changed.wait_for(lambda: self._is_cancelled or get(), self._timeout_s)
             if self._is_cancelled or not (result := get()):

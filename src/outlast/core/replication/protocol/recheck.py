@@ -10,11 +10,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, cycle, islice, zip_longest
 from statistics import median_high
-from typing import TypeVar
 
 from outlast.core.gradients.numerics.rounding import Summary, is_rounding
-
-T = TypeVar("T")
 
 MAX_RECOMPUTATIONS = 5
 """How often all groups recompute a microbatch with conflicting gradients before giving up on a majority."""
@@ -120,7 +117,7 @@ def _pair(chosen: Sequence[tuple[int, str]], checkers: Sequence[str], turn: int)
     return tuple(Recheck(index, owner, checker) for (index, owner), checker in zip(targets, checkers, strict=True))
 
 
-def _rotate(items: Sequence[T], count: int) -> list[T]:
+def _rotate[T](items: Sequence[T], count: int) -> list[T]:
     first = count % max(1, len(items))
     return [*items[first:], *items[:first]]
 

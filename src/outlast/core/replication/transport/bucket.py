@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -31,15 +31,13 @@ from outlast.utils.background import run_into_future
 
 PARALLEL_REQUESTS = 4
 
-T = TypeVar("T")
-
 
 def directory_of(step: int, label: str) -> str:
     """Return the name of a directory for objects that are written after `step` commits."""
     return f"{step:08d}.{label}".replace("/", ".").replace(":", ".")
 
 
-def in_parallel(calls: Iterable[Callable[[], T]]) -> Iterator[T]:
+def in_parallel[T](calls: Iterable[Callable[[], T]]) -> Iterator[T]:
     """Yield the calls' results in order, with a few of them running ahead in daemon threads."""
     running = deque[Future[T]]()
     for call in calls:
@@ -173,7 +171,7 @@ class BucketExchange(Exchange):
         """Yield the verified contents of some parts, in order."""
         return in_parallel(partial(self._read, self._store.get_part, part) for part in parts)
 
-    def _read(self, get: Callable[[T, Callable[[], None]], Any], reference: T) -> Any:
+    def _read[T](self, get: Callable[[T, Callable[[], None]], Any], reference: T) -> Any:
         try:
             return get(reference, self._check)
         except FileNotFoundError as e:

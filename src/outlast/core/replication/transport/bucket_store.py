@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from outlast.core.replication.transport.errors import TransportError
 from outlast.core.store.client.remote_fs import RemoteFS, describe_error, is_permanent, rejects_credentials
@@ -34,8 +34,6 @@ _RENEW = "; renew them in their file, or restart this site if they are in its en
 
 Check = Callable[[], None]
 """Called several times per second during an operation. It abandons the operation by raising `TransportError`."""
-
-T = TypeVar("T")
 
 
 class RejectedObjectError(TransportError):
@@ -188,7 +186,7 @@ class BucketStore:
             self._sent = self._sent + sent
             self._received = self._received + received
 
-    def _retrying(self, request: Callable[[], T], check: Check, num_bytes: int = 0) -> T:
+    def _retrying[T](self, request: Callable[[], T], check: Check, num_bytes: int = 0) -> T:
         """Make a request that transfers about `num_bytes` until it succeeds.
 
         Raises:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable
 from concurrent import futures
 from dataclasses import dataclass, replace
 from statistics import median_high
-from typing import TypeVar
 
 import numpy as np
 import zstandard
@@ -37,8 +36,6 @@ _MAX_CORES = 4
 _DECAY = 0.95
 # Gradients have few repetitions other than runs. Hardly searching for them doubles the speed, and saves more bytes.
 _PARAMETERS = zstandard.ZstdCompressionParameters.from_level(1, min_match=7, hash_log=6, window_log=17)
-
-T = TypeVar("T")
 
 
 def pack_block(block: memoryview) -> bytes:
@@ -162,7 +159,9 @@ class Packer:
             self._totals = self._totals.add(len(block), saved_bytes, time.thread_time() - began_at)
         return shorter
 
-    def run_in_parallel(self, calls: Iterable[Callable[[], T]], consume: Callable[[T], None] = lambda _: None) -> None:
+    def run_in_parallel[T](
+        self, calls: Iterable[Callable[[], T]], consume: Callable[[T], None] = lambda _: None
+    ) -> None:
         """Run calls on the cores for packing, and consume their results in order. None is running once this has ended.
 
         Only as many calls are started ahead as there are such cores, which bounds the memory for their results.

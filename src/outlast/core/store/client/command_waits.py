@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 from outlast.utils.background import run_cancellable
 from outlast.utils.messages.plain_text import single_line
@@ -16,8 +15,6 @@ NOTICE_S = 7.0
 FIRST_ANSWER_S = 60.0
 """How long a store may take for its first answer. A later one, such as a long listing, has the usual limit."""
 NOTICE_INTERVAL_S = 60.0
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -41,7 +38,7 @@ def reporting_waits(is_training: bool) -> Iterator[None]:
         _command = None
 
 
-def await_store(address: str, request: Callable[[], T], is_transfer: bool) -> T:
+def await_store[T](address: str, request: Callable[[], T], is_transfer: bool) -> T:
     """Return the result of a request to a remote store. Outside of `reporting_waits`, just call it.
 
     Args:

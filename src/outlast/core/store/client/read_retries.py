@@ -1,7 +1,6 @@
 """Reads of a store without which a process can't start. Imports no torch."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from outlast.core.store.client.remote_fs import describe_error, explain_read_errors, is_permanent
 from outlast.core.store.client.retries import backoff, retry
@@ -9,10 +8,8 @@ from outlast.utils.messages.log import logger
 
 RETRY_DELAYS_S = tuple(backoff())
 
-T = TypeVar("T")
 
-
-def read_with_retries(store: str, read: Callable[[], T]) -> T:
+def read_with_retries[T](store: str, read: Callable[[], T]) -> T:
     """Return the result of a call that reads a store, or raise `StorageError` if it keeps failing."""
 
     def announce(error: Exception, delay_s: float) -> None:
@@ -22,7 +19,7 @@ def read_with_retries(store: str, read: Callable[[], T]) -> T:
         return retry(read, RETRY_DELAYS_S, announce)
 
 
-def read_if_usable(store: str, read: Callable[[], T]) -> T | None:
+def read_if_usable[T](store: str, read: Callable[[], T]) -> T | None:
     """Call `read_with_retries`, but return None for a wrong URL or wrong credentials, which the run reports later."""
 
     def attempt() -> T | None:

@@ -15,7 +15,7 @@ from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path, PurePath
-from typing import Any, TypeVar
+from typing import Any
 
 from outlast.config.store_urls import is_folder, is_hub_bucket
 from outlast.core.store.client import s3_transfer
@@ -43,8 +43,6 @@ S3_MAX_PARTS = 10_000
 
 CONFLICT_WAITS_S = tuple(backoff(patience_s=2.6, first_s=0.1))
 """Seconds to wait before each retry of a conditional write, when another interferes (HTTP 409, or 429 on R2)."""
-
-T = TypeVar("T")
 
 
 class _Progress:
@@ -305,12 +303,12 @@ class RemoteFS:
         options = {"use_listings_cache": False} if self.address.startswith("s3") else {}
         return fsspec.core.url_to_fs(self.address, **options)
 
-    def _call(self, operation: Callable[[Any, str, _Progress], T], is_transfer: bool = False) -> T:
+    def _call[T](self, operation: Callable[[Any, str, _Progress], T], is_transfer: bool = False) -> T:
         """Run `operation(fs, root, progress)`. See `await_store` for the other argument."""
         request = partial(self._authorized, operation)
         return request() if is_folder(self.address) else await_store(self.address, request, is_transfer)
 
-    def _authorized(self, operation: Callable[[Any, str, _Progress], T]) -> T:
+    def _authorized[T](self, operation: Callable[[Any, str, _Progress], T]) -> T:
         """Run an operation. If the credentials are rejected, reload them and run it once more."""
         try:
             return self._attempt(operation)
@@ -319,7 +317,7 @@ class RemoteFS:
                 raise
         return self._attempt(operation)
 
-    def _attempt(self, operation: Callable[[Any, str, _Progress], T]) -> T:
+    def _attempt[T](self, operation: Callable[[Any, str, _Progress], T]) -> T:
         fs, root = self._open()
         progress = _Progress(self.is_cancelled)
 

@@ -2,14 +2,11 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from outlast.errors import UserError
 
 PATIENCE_S = 60.0
 """How long a process waits for a store, unless it has a reason to give up sooner or later."""
-
-T = TypeVar("T")
 
 
 def backoff(patience_s: float = PATIENCE_S, first_s: float = 1, longest_s: float = 32) -> Iterator[float]:
@@ -22,7 +19,7 @@ def backoff(patience_s: float = PATIENCE_S, first_s: float = 1, longest_s: float
         delay_s = min(2 * delay_s, longest_s)
 
 
-def retry(
+def retry[T](
     request: Callable[[], T],
     delays_s: Iterable[float],
     on_failure: Callable[[Exception, float], object] = lambda error, delay_s: None,

@@ -147,7 +147,7 @@ class OwnLoops:
 
 
 def _is_in_trainer() -> bool:
-    callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
+    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
     return not TRAINER_MODULES.keys().isdisjoint(callers)
 
 

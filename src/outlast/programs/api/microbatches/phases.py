@@ -14,7 +14,7 @@ from outlast.core.gradients.interface import Totals
 from outlast.programs.api.state.workload import CustomLoop
 from outlast.programs.api.step import Microbatch
 
-ComputeTask = Callable[[Task], Generator[Microbatch, None, None]]
+ComputeTask = Callable[[Task], Generator[Microbatch]]
 """Yields the microbatch in slot `task.index` to the script, and adds the result to the accumulator."""
 
 

@@ -221,7 +221,7 @@ class DataCheck:
                 yield from self._driver.body(step, self._microbatches(step, numbers))
         self._loop.accumulator.clear()
 
-    def _first_microbatch(self, step: Step, number: int) -> Generator[Microbatch, None, None]:
+    def _first_microbatch(self, step: Step, number: int) -> Generator[Microbatch]:
         """Yield one microbatch, compare its loss, and raise `StepChecked`."""
         self._driver.microbatch_loops.begin_first_phase(step)
         recorded = self._state.origin["losses"][str(number)]
@@ -238,7 +238,7 @@ class DataCheck:
             loss, weight, _ = yield from self._driver.runner.trial(0, number, None)
         return self._engine.ranks.first(loss / max(weight, 1))
 
-    def _microbatches(self, step: Step, numbers: Sequence[int]) -> Generator[Microbatch, None, None]:
+    def _microbatches(self, step: Step, numbers: Sequence[int]) -> Generator[Microbatch]:
         self._driver.microbatch_loops.begin_first_phase(step)
         engine = self._engine
         accumulator = self._loop.accumulator

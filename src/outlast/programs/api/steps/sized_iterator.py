@@ -1,12 +1,9 @@
 """An iterator with a length, which takes the place of a loader or a range in a script's loop."""
 
 from collections.abc import Callable, Generator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class SizedIterator(Generic[T]):
+class SizedIterator[T]:
     """Yields a loop's remaining items, but has the length of the entire loop, so that a restart doesn't change that.
 
     Args:
@@ -14,11 +11,11 @@ class SizedIterator(Generic[T]):
         length: Returns the length, or raises `TypeError` if it is unknown.
     """
 
-    def __init__(self, items: Generator[T, None, None], length: Callable[[], int]) -> None:
+    def __init__(self, items: Generator[T], length: Callable[[], int]) -> None:
         self._items = items
         self._length = length
 
-    def __iter__(self) -> Generator[T, None, None]:
+    def __iter__(self) -> Generator[T]:
         return self._items
 
     def __next__(self) -> T:

@@ -100,7 +100,7 @@ class StepSequence:
         with self._driver.noting_interruption():
             raise Ended(EXIT_OK if self._engine.ranks.first(self._engine.is_done()) else EXIT_STOPPED)
 
-    def _generate(self) -> Generator[Step, None, None]:
+    def _generate(self) -> Generator[Step]:
         """Yield every step that the script runs in this process."""
         self._begin_run()
         yield from self._check_data()
@@ -213,7 +213,7 @@ class StepSequence:
         if number > engine.total_steps or (tracker.loaded and tracker.restores_itself):  # only `_open` restores that
             return
 
-        def microbatches() -> Generator[Microbatch, None, None]:
+        def microbatches() -> Generator[Microbatch]:
             yield from self._driver.microbatch_loops.record_first_microbatch(step)
             self._stop()
 
@@ -244,7 +244,7 @@ class StepSequence:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
         self._loop.seed(self._engine.step, END, *self._loop.state.end_salt)
 
-    def _microbatches(self, step: Step, plan: StepPlan) -> Generator[Microbatch, None, None]:
+    def _microbatches(self, step: Step, plan: StepPlan) -> Generator[Microbatch]:
         """Yield this rank's microbatches of a step, then assign its gradient."""
         with self._driver.noting_interruption():
             yield from self._driver.microbatch_loops.first_phase(step, plan)

@@ -246,7 +246,7 @@ class StepUpdate:
             return None
         first = engine.sync.microbatch_number(step, 0) if engine.sync.is_synchronous else (step - 1) * loop.microbatches
 
-        def compute(task: Task) -> Generator[Microbatch, None, None]:
+        def compute(task: Task) -> Generator[Microbatch]:
             with engine.coordinator.watching_microbatch():
                 yield from runner.check_before_repeat(first + task.index)
                 yield from runner.accumulate(task, first + task.index, is_repeat=True)

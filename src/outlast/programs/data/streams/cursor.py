@@ -50,7 +50,7 @@ class StreamCursor:
     def __init__(self, reader: StreamReader) -> None:
         self._reader = reader
         self.counters = StreamCounters()
-        self._pass: Generator[Any, None, None] | None = None
+        self._pass: Generator[Any] | None = None
         self._epoch = -1
         self._marked_epoch = -1
         self._index, self._hash = 0, 0  # of the window's start

@@ -75,9 +75,7 @@ class StreamReader:
         """Whether the latest pass has changed the dataset in a way that may affect the next."""
         return self.can_carry_over and any(self._changed.values())
 
-    def read(
-        self, epoch: int, start: Sequence[WorkerState] = ()
-    ) -> Generator[tuple[Any, list[WorkerState] | None], None, None]:
+    def read(self, epoch: int, start: Sequence[WorkerState] = ()) -> Generator[tuple[Any, list[WorkerState] | None]]:
         """Yield an epoch's batches. Each comes with the workers' states just before it, if those were saved.
 
         Args:
@@ -152,7 +150,7 @@ class StreamReader:
         if outputs is not None:
             outputs._shutdown_workers()  # DataLoader has no public way to do so
 
-    def _read_here(self, seed: int, start: list[WorkerState]) -> Generator[WorkerOutput, None, None]:
+    def _read_here(self, seed: int, start: list[WorkerState]) -> Generator[WorkerOutput]:
         states = None
         output = None
         with closing(read_pass(self._stream, 0, start[0])) as outputs:
@@ -163,7 +161,7 @@ class StreamReader:
                     states = generator_states(global_generators())
                 yield output
 
-    def _read_workers(self, seed: int, start: list[WorkerState]) -> Generator[WorkerOutput, None, None]:
+    def _read_workers(self, seed: int, start: list[WorkerState]) -> Generator[WorkerOutput]:
         if self._loader is None or any(state != WorkerState() for state in start):
             self.close()
             self._loader = self._new_loader(seed, start)

@@ -77,7 +77,7 @@ def is_stateful(value: Any) -> bool:
     return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
 
 
-def read_pass(stream: Stream, worker: int, start: WorkerState) -> Generator[WorkerOutput, None, None]:
+def read_pass(stream: Stream, worker: int, start: WorkerState) -> Generator[WorkerOutput]:
     """Yield a worker's batches from a saved state on, and then the end. The caller seeds the global generators."""
     dataset = stream.dataset
     before = _fingerprint(stream)

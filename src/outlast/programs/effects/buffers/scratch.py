@@ -2,12 +2,9 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 import torch
 from torch import Tensor
-
-Key = TypeVar("Key")
 
 MAX_BATCHED_ELEMENTS = 1 << 16
 """The size up to which tensors are concatenated to be compared in one pass."""
@@ -19,7 +16,7 @@ def is_swappable(t: Tensor) -> bool:
     return is_dense and not (t.is_meta or t.is_quantized or t.is_nested or t.is_inference())
 
 
-def differing(old: Mapping[Key, Tensor | None], new: Mapping[Key, Tensor | None]) -> list[Key]:
+def differing[Key](old: Mapping[Key, Tensor | None], new: Mapping[Key, Tensor | None]) -> list[Key]:
     """Return the keys of `old` under which `new` has another shape, dtype or content. Small tensors share a sync."""
     changed = set[Key]()
     batches = dict[object, list[tuple[Key, Tensor, Tensor]]]()

@@ -1,6 +1,5 @@
 """The variables of the user's functions that are on the stack while a run trains."""
 
-import ctypes
 import inspect
 import sys
 from collections.abc import Collection
@@ -52,9 +51,7 @@ class Frames:
     def read(self, ignored: Collection[str]) -> None:
         """Copy the variables of the frames that are on the stack now, except those whose full names are `ignored`."""
         previous, self.frames, is_in_loop = self.frames, {}, bool(self.globals)
-        for mirror in self.mirrors.values():
-            for key in mirror.keys() - {"__name__", "__builtins__"}:
-                del mirror[key]
+        self.release_values()
         for frame in dict.fromkeys([*user_frames(self._scope), *self._kept]):
             self.globals[f"module {frame.f_globals.get('__name__')}"] = frame.f_globals
             if (variables := frame.f_locals) is frame.f_globals:
@@ -72,16 +69,12 @@ class Frames:
                     continue
                 if f"{name}.{key}" not in ignored and value is not variables:
                     mirror[key] = value
-                elif sys.version_info < (3, 13):  # `f_locals` is a copy, which would keep activations alive
-                    variables.pop(key, None)  # a signal handler's `read` may have interrupted this one
 
     def release_values(self) -> None:
         """Drop the copies of the variables until the next `read`, because they would keep activations alive."""
         for mirror in self.mirrors.values():
             for key in mirror.keys() - {"__name__", "__builtins__"}:
                 del mirror[key]
-        for frame in self.frames.values() if sys.version_info < (3, 13) else ():
-            frame.f_locals.clear()
 
     def write(self) -> None:
         """Assign the values in the mirrors to the frames' variables."""
@@ -92,8 +85,6 @@ class Frames:
             for key in mirror.keys() & {*code.co_varnames, *code.co_cellvars, *code.co_freevars}:
                 if variables.get(key, MISSING) is not mirror[key]:
                     variables[key] = mirror[key]
-            if sys.version_info < (3, 13):  # later versions write through (PEP 667)
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
     def new_modules(self) -> dict[str, dict[str, Any]]:
         """Return the variables of the modules in the program's directories that are new since the last call."""

@@ -13,7 +13,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from tempfile import TemporaryDirectory
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -34,8 +34,6 @@ SUBCLASSED = (dict, OrderedDict, list, set, random.Random)
 DECODERS: dict[str, Callable[..., Any]] = {}
 """The decoder of each tag."""
 _BIT_GENERATORS = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Writer(Protocol):
@@ -81,7 +79,7 @@ class Place(NamedTuple):
     on_created: Callable[[Any], object]
 
 
-def _decodes(tag: str) -> Callable[[F], F]:
+def _decodes[F: Callable[..., Any]](tag: str) -> Callable[[F], F]:
     def register(decoder: F) -> F:
         DECODERS[tag] = decoder
         return decoder
