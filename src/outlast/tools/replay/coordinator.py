@@ -15,7 +15,6 @@ from typing import NoReturn
 import torch
 
 from outlast.config import Settings
-from outlast.config.settings import Settings
 from outlast.core.checkpoint.writer import write_checkpoint_files
 from outlast.core.engine.engine import Engine
 from outlast.core.engine.local_coordinator import LocalCoordinator
