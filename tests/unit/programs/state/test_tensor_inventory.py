@@ -30,7 +30,6 @@ EDITS: dict[str, Callable[[Any], object]] = {
     "reordered": lambda m: m.heads.update({"a": m.heads.pop("a")}),
     "renamed": lambda m: m.heads.update({"c": m.heads.pop("b")}),
     "shared": lambda m: setattr(m.heads, "b", m.heads.a),
-    "scripted": lambda m: setattr(m, "last", torch.jit.script(nn.Sequential(nn.Linear(2, 2)))),
     "parametrized": lambda m: parametrizations.weight_norm(m.heads.a),
     "pruned": lambda m: prune.identity(m.heads.a, "weight"),
     "new parameter": lambda m: m.layers[2].register_parameter("p", nn.Parameter(torch.ones(1))),
@@ -41,6 +40,8 @@ EDITS: dict[str, Callable[[Any], object]] = {
     "unfrozen": lambda m: m.last.requires_grad_(),
     "converted": lambda m: m.double(),
 }
+if hasattr(torch.jit, "script"):  # until PyTorch 2.16
+    EDITS["scripted"] = lambda m: setattr(m, "last", torch.jit.script(nn.Sequential(nn.Linear(2, 2))))
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")

@@ -192,7 +192,7 @@ def suspended_generators() -> dict[str, Any]:
         if str(type(owner).__module__).startswith("outlast."):
             return []
         if type(owner).__dictoffset__ and not isinstance(owner, dict):
-            return [*vars(owner).items()]
+            return [*getattr(owner, "__dict__", {}).items()]  # a `TypeVar` doesn't expose its dictionary
         return [*enumerate(gc.get_referents(owner))] if isinstance(owner, Iterator) else children_of(owner)
 
     return {

@@ -116,7 +116,7 @@ def forget_loaded_states(dataset: Any) -> None:
     """Make the `datasets` streams inside a dataset start from the beginning. They apply a loaded state in each pass."""
     for _, inner in reachable(dataset):
         if is_hf_stream(inner):
-            inner.load_state_dict(None)
+            inner._starting_state_dict = None  # no public method drops it
 
 
 def _batches(stream: Stream, samples: Iterator[Any]) -> Iterator[tuple[Any, bool]]:
