@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 import outlast
 
 SAMPLES = torch.arange(72.0).view(24, 3).mul(7).remainder(29) / 29
+OPTIONS = {"allow_change": [os.environ["ALLOW_CHANGE"]]} if "ALLOW_CHANGE" in os.environ else {}
 
 
 def linear():
@@ -42,7 +43,8 @@ def loop():
     model.hf_token = os.environ["SAMPLE_TOKEN"]
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     batches = outlast.batches(DataLoader(SAMPLES, batch_size=2, shuffle=True))
-    with outlast.run("run", torch.compile(model, backend="eager"), optimizer, steps=12, microbatches=2) as run:
+    compiled = torch.compile(model, backend="eager")
+    with outlast.run("run", compiled, optimizer, steps=12, microbatches=2, **OPTIONS) as run:
         for step in run:
             for microbatch in step:
                 microbatch.backward(model.gain * loss_of(model, batches[microbatch.number]), 2)
@@ -85,7 +87,7 @@ def transformers():
         use_cpu=True,
     )
     rows = [{"x": x} for x in SAMPLES[:21]]  # two ranks can't divide the batches of an epoch evenly
-    survive(Trainer(model=model, args=args, train_dataset=rows, callbacks=[Decay()])).train()
+    survive(Trainer(model=model, args=args, train_dataset=rows, callbacks=[Decay()]), **OPTIONS).train()
     return model
 
 
@@ -121,7 +123,7 @@ def lightning():
         logger=False,
         enable_checkpointing=False,
     )
-    survive(trainer).fit(module, DataLoader(SAMPLES, batch_size=1, shuffle=True))
+    survive(trainer, **OPTIONS).fit(module, DataLoader(SAMPLES, batch_size=1, shuffle=True))
     return module
 
 

@@ -46,7 +46,7 @@ def resume(name: str, directory: Path, **env: str) -> str:
     copy_sample(name, directory)
     program = name.rpartition("-")[2]
     server = TORCH if program == "loop" else FRAMEWORKS
-    code, output = server.run(directory, [SCRIPT, program], SAMPLE_TOKEN=ROTATED_TOKEN, **env)
+    code, output = server.run(directory, [SCRIPT, program], SAMPLE_TOKEN=ROTATED_TOKEN, ALLOW_CHANGE="torch", **env)
     assert code == EXIT_OK and "resumed from step 3" in output and "warning:" not in output, output
     assert_weights_of_release(name, directory)
     verdict = audit(read_events(next(directory.rglob("done.json")).parent))
@@ -102,7 +102,7 @@ def test_a_launched_run_continues_with_its_log(tmp_path: Path, is_new_host: bool
         shutil.rmtree(tmp_path / "run")
         (tmp_path / "steps.log").unlink()
     flags = ["--run-dir=run", "--checkpoint.store=store", "--data-parallel=1", "--groups=1", "--page=off"]
-    done = outlast("launch", SCRIPT, *flags, "--", "logged", cwd=tmp_path)
+    done = outlast("launch", SCRIPT, *flags, "--allow-change=torch", "--", "logged", cwd=tmp_path)
     output = done.stdout + done.stderr
     assert done.returncode == EXIT_OK and "resumed from step 3" in output and "warning:" not in output, output
     assert_weights_of_release("release-0.5.0-launch", tmp_path)
@@ -115,6 +115,7 @@ def test_the_built_in_trainers_first_checkpoint_and_corpus_give_the_recorded_los
 
     copy_sample("first-built-in", tmp_path)
     recorded = losses()
-    done = outlast("train", "--config=run/config.toml", "--job.run_dir=run", "--data.path=corpus", cwd=tmp_path)
+    flags = ["--config=run/config.toml", "--job.run_dir=run", "--data.path=corpus", "--allow-change=torch"]
+    done = outlast("train", *flags, cwd=tmp_path)
     assert done.returncode == EXIT_OK and "resumed from step 3" in done.stdout, done.stdout + done.stderr
     assert len(recorded) == 6 and losses()[6:] == pytest.approx(recorded[3:], rel=1e-5)

@@ -21,10 +21,10 @@ DIGESTS = {
     "0.1.0": {
         "AdamW": "11d9536b3456f99e",
         "Muon, bfloat16": "79020c66473dc859",
-        "documents apart, float sums": "cad7d595c3879141",
+        "documents apart, float sums": "d6ada18a373e1ae4",
     }
 }
-"""Numerics version -> the digests of the tiny runs after three steps, recorded with torch 2.13.0."""
+"""Numerics version -> the digests of the tiny runs after three steps, recorded with torch 2.16.0."""
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "AdamW": {},
     "Muon, bfloat16": {"optimizer": {"name": "Muon"}, "training": {"mixed_precision_param": "bfloat16"}},
