@@ -24,7 +24,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        script: [oldest, newest]
+        script: [oldest, newest, torchft]
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/setup

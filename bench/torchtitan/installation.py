@@ -9,12 +9,13 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from bench import ROOT
 from bench.common.workloads import Workload
 
 ADAPTER_DIR = Path(__file__).resolve().parent / "adapter"
-OVERLAYS = (ROOT / ".venv/titan", ROOT / ".venv/triton")
+TITAN_DIR = Path(sys.prefix) / "titan-0.3"
 """torchtitan and what it needs besides outlast's packages. bench/torchtitan/setup installs them."""
+TRITON_DIR = Path(sys.prefix) / "triton"
+"""Exists only with a CPU build of torch, which doesn't bring Triton."""
 REQUIRED_PROGRAMS = ("torchrun", "torchft_lighthouse")
 
 
@@ -59,7 +60,7 @@ class Peer:
 
     def env(self, work: Workload, lighthouse_port: int = 0) -> dict[str, str]:
         """Return the environment variables with which the adapter finds torchtitan and the workload."""
-        paths = [self.adapter_dir, *OVERLAYS, os.environ.get("PYTHONPATH")]
+        paths = [self.adapter_dir, TITAN_DIR, TRITON_DIR, os.environ.get("PYTHONPATH")]
         return {
             "PEER_WORKLOAD": json.dumps(asdict(work)),
             "PEER_MIXED_PRECISION": str(int(self.emulates_mixed_precision)),
@@ -79,11 +80,10 @@ def add_peer_arguments(parser: argparse.ArgumentParser) -> None:
 def require_peer(parser: argparse.ArgumentParser) -> Peer:
     """Return the installation, or exit with a one-line error if it is incomplete."""
     peer = Peer(ADAPTER_DIR, Path(sys.executable))
-    for path in (*OVERLAYS, *(peer.python.parent / name for name in REQUIRED_PROGRAMS)):
+    for path in (TITAN_DIR, *(peer.python.parent / name for name in REQUIRED_PROGRAMS)):
         if not path.exists():
-            parser.exit(
-                2, f"{parser.prog}: torchtitan is not installed: {path} not found; run bench/torchtitan/setup\n"
-            )
+            remedy = "run bench/torchtitan/setup, and use the Python that it names"
+            parser.exit(2, f"{parser.prog}: torchtitan or torchft is not installed: {path} not found; {remedy}\n")
     return peer
 
 

@@ -104,8 +104,6 @@ def _config_03(name: str, n: dict[str, int], seq_len: int, parallelism: dict[str
     moe = {"router_score_func": "softmax", "moe_comm_backend": "standard", "non_blocking_capacity_factor": None}
     config.model_spec.model = _tiny_model(name, config.model_spec.model, **(moe if name == "moe" else {}))
     config.loss.loss_fn.global_vocab_size = VOCAB_SIZE
-    if torch.__version__ < "2.14":  # the default backend needs a newer torch
-        parallelism |= {"spmd_backend": "partial_dtensor"}
     config.parallelism, config.activation_checkpoint = ParallelismConfig(**parallelism), None
     config.training.seq_len, config.training.local_batch_size = seq_len, 2
     config.training.global_batch_size = 2 * n["accumulate"] * n["dp"] * n["replicate"]

@@ -91,12 +91,10 @@ class ForkServer:
     Attributes:
         preload: The modules to import besides `PRELOAD`. Missing ones are skipped.
         env: Additional variables for the server and its jobs. Those that a library reads on import belong here.
-        python: The interpreter.
     """
 
     preload: Sequence[str] = ()
     env: Mapping[str, str] = field(default_factory=dict)
-    python: str = sys.executable
 
     def run(self, directory: Path, words: Sequence[str | Path | int], **env: str) -> tuple[int, str]:
         """Run `python WORDS…` in a directory, with additional variables. Return the exit code and output."""
@@ -131,7 +129,7 @@ class ForkServer:
         with socket.create_server(str(address), family=socket.AF_UNIX) as listener:
             with address.with_suffix(".log").open("w") as log:
                 subprocess.Popen(
-                    [self.python, SUPPORT / "fork_server.py", str(listener.fileno()), *self.preload, *PRELOAD],
+                    [sys.executable, SUPPORT / "fork_server.py", str(listener.fileno()), *self.preload, *PRELOAD],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,

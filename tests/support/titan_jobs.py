@@ -1,4 +1,4 @@
-"""Runs of torchtitan for tests: its interpreters, a generated tokenizer and text, and a server that forks the runs.
+"""Runs of torchtitan for tests: its versions, a generated tokenizer and text, and a server that forks the runs.
 
 torchtitan takes seconds to import, and conflicts with the pinned `datasets`, so no test process imports it. Instead
 a `TitanServer` imports it once, and forks a process for each job.
@@ -19,11 +19,6 @@ from simgpu.monitor import SITE
 from outlast.examples.titan import assets
 
 VOCAB_SIZE = 320
-OVERLAYS = (ROOT / ".venv/titan", ROOT / ".venv/triton")
-"""torchtitan 0.3 and what it needs besides the pinned packages. `scripts/_titan` installs them."""
-VENV_05 = Path(os.environ.get("OUTLAST_TITAN_VENV") or ROOT / ".venv/titan-0.5")
-"""The environment with torchtitan 0.5 and a newer torch. `scripts/check --release` installs it."""
-_OVERLAYS_BY_VERSION = {"0.3": OVERLAYS, "0.3-new-torch": OVERLAYS[:1], "0.4": (ROOT / ".venv/titan-0.4",), "0.5": ()}
 PRELOAD = (
     *("titan_configs", "torchtitan.train", "outlast.titan.trainer", "outlast.script"),
     *(f"torchtitan.models.{name}.config_registry" for name in ("llama3", "deepseek_v3")),
@@ -34,21 +29,24 @@ PRELOAD = (
 
 def is_installed(version: str) -> bool:
     """Return whether a version of torchtitan is installed."""
-    return all(Path(path).exists() for path in (interpreter(version)[0], *_OVERLAYS_BY_VERSION[version]))
+    return _overlay(version).exists()
 
 
-def interpreter(version: str) -> tuple[str, dict[str, str]]:
-    """Return the Python executable and the variables for torchtitan "0.3", "0.4", "0.5" or "0.3-new-torch".
+def _overlay(version: str) -> Path:
+    """Return the directory into which `scripts/_titan` installs a version of torchtitan and its dependencies."""
+    return Path(sys.prefix) / f"titan-{version}"
 
-    The last is 0.3 in the environment of 0.5, where its pipeline and its default `spmd_backend` work.
-    """
-    paths = [ROOT / "src", PROGRAMS_DIR, SUPPORT, *_OVERLAYS_BY_VERSION[version]]
+
+def titan_env(version: str) -> dict[str, str]:
+    """Return the environment variables with which a process imports torchtitan "0.3", "0.4" or "0.5"."""
+    triton = Path(sys.prefix) / "triton"  # exists only with a CPU build of torch
+    paths = [ROOT / "src", PROGRAMS_DIR, SUPPORT, _overlay(version), triton]
     paths += [SITE] * (DEVICE == "cuda")
     env = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     env |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
     if DEVICE == "cuda":  # importing torchtitan must not initialize the driver, or the server's forks have no GPU
         env |= {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
-    return sys.executable if version == "0.3" else str(VENV_05 / "bin/python"), env
+    return env
 
 
 def write_assets(directory: Path, documents: int = 400, seed: int = 0) -> None:
@@ -65,9 +63,8 @@ class TitanServer:
     """Runs jobs in forks of a process that has imported one version of torchtitan."""
 
     def __init__(self, version: str, **more_env: str) -> None:
-        python, env = interpreter(version)
         self.version, self.cache = version, shared_directory("titan-cache", version, lambda _: None)
-        self._server = ForkServer(PRELOAD, env | {"HF_HOME": str(self.cache)} | more_env, python)
+        self._server = ForkServer(PRELOAD, titan_env(version) | {"HF_HOME": str(self.cache)} | more_env)
 
     def run(self, directory: Path, words: Sequence[str | Path | int], **env: str) -> tuple[int, str]:
         """Run `python WORDS…` in a directory, which gets the assets if it has none. Return the exit code and output."""

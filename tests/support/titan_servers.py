@@ -15,7 +15,7 @@ def titan() -> Callable[[str], TitanServer]:
         if not is_installed(version):
             pytest.skip(f"torchtitan {version} is not installed: run scripts/check --release")
         if DEVICE == "cuda" and version != "0.3":
-            pytest.skip("the environment of torchtitan 0.5 has the CUDA build of torch, which can't simulate a GPU")
+            pytest.skip("only torchtitan 0.3 is tested on the simulated GPU")
         return TitanServer(version)
 
     return server

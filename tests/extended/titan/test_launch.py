@@ -3,12 +3,13 @@
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from cases import in_full
-from titan_jobs import TitanServer, interpreter, is_installed
+from titan_jobs import TitanServer, is_installed, titan_env
 
 from outlast.audit import Audit, audit
 from outlast.core.events import read_events
@@ -66,6 +67,7 @@ def test_data_parallel_counts_groups_and_a_kill_changes_no_bit(titan: Titan, tmp
 
 
 def test_launcher_takes_the_settings_of_a_torchft_config(titan: Titan, tmp_path: Path) -> None:
+    pytest.importorskip("torchft")
     flags = ("--fault_tolerance.group_size", "2", "--fault-tolerance.sync-steps", "4", "--training.steps", "8")
     output = launch(titan("0.3"), tmp_path, "-m", "torchtitan.train", *RECIPE, *flags, "--dump_folder=out")
     assert audited(tmp_path / "out/outlast").steps == 8
@@ -76,6 +78,7 @@ def test_launcher_takes_the_settings_of_a_torchft_config(titan: Titan, tmp_path:
 
 
 def test_script_with_a_torchft_config_is_told_the_launchers_flags(titan: Titan, tmp_path: Path) -> None:
+    pytest.importorskip("torchft")
     (tmp_path / "train.py").write_text(
         SCRIPT.format(module="torchft_configs", build="torchft_configs.recipe().build()")
     )
@@ -98,11 +101,11 @@ def test_invalid_config_is_reported_once(titan: Titan, tmp_path: Path) -> None:
 def test_config_without_a_gpu_is_told_the_workarounds(tmp_path: Path, version: str, module: str) -> None:
     if not is_installed(version):
         pytest.skip(f"torchtitan {version} is not installed: run scripts/check --full")
-    python, env = interpreter(version)  # the server has imported the workarounds
     program = ("-m", "torchtitan.train", "--groups=2", "--", "--module", module, "--config", "llama3_debugmodel")
-    env = os.environ | env | {"CUDA_VISIBLE_DEVICES": ""}
+    env = os.environ | titan_env(version) | {"CUDA_VISIBLE_DEVICES": ""}
+    # A `TitanServer` would have imported the workarounds.
     result = subprocess.run(
-        [python, *LAUNCH, *program], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500
+        [sys.executable, *LAUNCH, *program], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500
     )
     output = result.stdout + result.stderr
     assert result.returncode == 2 and "import outlast.examples.titan.cpu" in output and "Traceback" not in output, (

@@ -13,6 +13,8 @@ from titan_jobs import TitanServer
 from outlast.audit import Audit, audit
 from outlast.core.events import read_events
 
+pytest.importorskip("torchft")
+
 Titan = Callable[[str], TitanServer]
 DROP_IN, ORIGINAL = "outlast.titan.train", "torchtitan.train"
 SYNCHRONOUS = {"semi_sync_method": None}

@@ -11,9 +11,9 @@ from paths import ROOT
 def run_check(directory: Path, python: str, args: str = "") -> subprocess.CompletedProcess[str]:
     """Run the script, with the shell code `python` in place of the interpreter."""
     tools = f"set -euo pipefail; ruff() {{ echo lints; }}; basedpyright() {{ echo types; }}; python() {{ {python}; }}"
-    titan = "install_titan_overlay() { :; }; install_titan_venv() { echo installs 0.4; }"
+    titan = 'install_triton_if_missing() { :; }; install_titan() { echo installs "${@:2}"; }'
     files = {"scripts/_venv": tools, "scripts/_titan": titan, ".gitignore": "ignored"}
-    for name, text in (files | dict.fromkeys((".venv/triton", ".ci/run", "run_train.sh"), "")).items():
+    for name, text in (files | dict.fromkeys((".ci/run", "run_train.sh"), "")).items():
         (directory / name).parent.mkdir(exist_ok=True)
         (directory / name).write_text(text)
     shutil.copy(ROOT / "scripts/check", directory / "scripts")

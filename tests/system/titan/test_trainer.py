@@ -95,7 +95,7 @@ def assert_parity(server: TitanServer, output: Path, plain: Path, steps: range) 
             ("0.3", "llama-cp2-masked"),
             ("0.3", "llama-dp2-tp2"),
             ("0.3", "llama-replicate2"),
-            ("0.3-new-torch", "llama-pp2-interleaved"),
+            ("0.3", "llama-pp2-interleaved"),
             ("0.4", "llama-pp2-validate-masked-ema"),
             ("0.4", "moe-dp2-ep2-masked-fold"),
             ("0.5", "llama-dp2-tp2-ema-defaults"),
