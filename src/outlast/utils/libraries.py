@@ -24,11 +24,11 @@ OPTIONAL_LIBRARIES = {
     "datasets": OptionalLibrary("trainer", "4.0"),
     "grain": OptionalLibrary("trainer", "0.2.13"),
     "huggingface_hub": OptionalLibrary("trainer", "0.25"),
-    "matplotlib": OptionalLibrary("plot", "3.6"),
-    "pandas": OptionalLibrary("trainer", "2.2.2"),
-    "pyarrow": OptionalLibrary("trainer", "15.0"),
-    "tensorboard": OptionalLibrary("trainer", "2.14"),
-    "tokenizers": OptionalLibrary("trainer", "0.20", first_unsupported="1"),
+    "matplotlib": OptionalLibrary("plot", "3.9.2"),
+    "pandas": OptionalLibrary("trainer", "2.2.3"),
+    "pyarrow": OptionalLibrary("trainer", "18.0"),
+    "tensorboard": OptionalLibrary("trainer", "2.18"),
+    "tokenizers": OptionalLibrary("trainer", "0.20.2", first_unsupported="1"),
 }
 
 
