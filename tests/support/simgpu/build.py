@@ -10,31 +10,37 @@ import shutil
 import subprocess
 import tempfile
 from pathlib import Path
+from typing import Any
 
 SOURCES = Path(__file__).resolve().with_name("csrc")
 CACHE = SOURCES.parents[3] / ".venv/simgpu"
-FLAGS = ("-std=c++20", "-O1", "-w", "-shared", "-fPIC", "-fvisibility-inlines-hidden", "-Wl,-soname,libcuda.so.1")
+FLAGS = ("-std=c++20", "-O1", "-w", "-shared", "-fPIC", "-fvisibility-inlines-hidden")
 """Most of the compiler's time goes into torch's headers, so -O0 would save little, and it halves the tests' speed."""
 TIMEOUT_S = 500.0
 
 
 def unavailable_reason() -> str:
     """Return why the simulator can't run in this environment, or "" if it can."""
-    version = runpy.run_path(str(_torch_dir() / "version.py"))
-    if any(version.get(platform) for platform in ("cuda", "hip", "xpu")):
-        return f"the simulated GPU needs the CPU build of torch, but {version['__version__']} is built for GPUs"
-    if not _library_path().exists() and not shutil.which(_compiler()):
+    version = _torch_version()
+    if version.get("hip") or version.get("xpu"):
+        return f"the simulated GPU needs a CPU or CUDA build of torch, but found {version['__version__']}"
+    if not _output_dir().exists() and not shutil.which(_compiler()):
         return f"the simulated GPU needs a C++20 compiler, but {_compiler()} was not found; install g++ or set CXX"
     return ""
 
 
-def ensure_library() -> Path:
-    """Return the path of the shared library. Compile it unless this or a concurrent process already has.
+def is_cuda_build() -> bool:
+    """Return whether the installed torch has a CUDA backend of its own."""
+    return bool(_torch_version().get("cuda"))
+
+
+def ensure_libraries() -> Path:
+    """Return the directory of the shared libraries. Compile them unless this or a concurrent process already has.
 
     Raises:
         RuntimeError: The simulator is unavailable or doesn't compile.
     """
-    path = _library_path()
+    path = _output_dir()
     if not path.exists():
         if reason := unavailable_reason():
             raise RuntimeError(reason)
@@ -52,28 +58,41 @@ def _torch_dir() -> Path:
     return Path(spec.origin).parent
 
 
+def _torch_version() -> dict[str, Any]:
+    return runpy.run_path(str(_torch_dir() / "version.py"))
+
+
 def _compiler() -> str:
     return os.environ.get("CXX", "c++")
 
 
-def _library_path() -> Path:
+def _output_dir() -> Path:
     inputs = [Path(__file__), *sorted(SOURCES.iterdir()), _torch_dir() / "version.py"]
-    key = hashlib.sha256(b"\0".join(path.read_bytes() for path in inputs)).hexdigest()[:16]
-    return CACHE / f"{key}.so"
+    contents = [path.read_bytes() for path in inputs]
+    key = hashlib.sha256(b"\0".join([*contents, bytes(_torch_dir().resolve())])).hexdigest()[:16]
+    return CACHE / key
 
 
 def _compile(path: Path) -> None:
-    torch_dir = _torch_dir()
     with tempfile.TemporaryDirectory(dir=CACHE) as name:
-        directory = Path(name)
+        directory = Path(name, path.name)
+        directory.mkdir()
         overloads = "".join(f'"aten::{overload}",\n' for overload in _same_device_overloads())
         (directory / "same_device_overloads.inc").write_text(overloads)
-        command = [_compiler(), *FLAGS, f"-I{directory}", f"-I{torch_dir}/include"]
-        command += [SOURCES / "simgpu.cpp", f"-L{torch_dir}/lib", "-ltorch_cpu", "-lc10", "-o", directory / path.name]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
-        if result.returncode:
-            raise RuntimeError(f"the simulated GPU doesn't compile against {torch_dir}:\n{result.stderr}")
-        (directory / path.name).rename(path)
+        _compile_library("simgpu", directory, "-ltorch_cpu", "-lc10", "-Wl,-soname,libcuda.so.1")
+        if is_cuda_build():
+            _compile_library("cuda_build", directory, "-Wl,--no-as-needed", "-ltorch_cuda")
+        directory.rename(path)
+
+
+def _compile_library(name: str, directory: Path, *link_flags: str) -> None:
+    """Compile csrc/NAME.cpp into NAME.so in `directory`."""
+    torch_dir = _torch_dir().resolve()
+    command = [_compiler(), *FLAGS, f"-I{directory}", f"-I{torch_dir}/include", SOURCES / f"{name}.cpp"]
+    command += [f"-L{torch_dir}/lib", f"-Wl,-rpath,{torch_dir}/lib", *link_flags, "-o", directory / f"{name}.so"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
+    if result.returncode:
+        raise RuntimeError(f"the simulated GPU doesn't compile against {torch_dir}:\n{result.stderr}")
 
 
 def _same_device_overloads() -> list[str]:

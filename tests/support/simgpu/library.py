@@ -10,7 +10,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from simgpu.build import ensure_library
+from simgpu.build import ensure_libraries, is_cuda_build
 
 _STACK_DEPTH = 20
 _Handler = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
@@ -37,7 +37,7 @@ class Counters(ctypes.Structure):
 @functools.cache
 def backend() -> ctypes.CDLL:
     """Return the library, whose functions are at the end of csrc/simgpu.cpp."""
-    return ctypes.CDLL(str(ensure_library()))
+    return ctypes.CDLL(str(ensure_libraries() / "simgpu.so"))
 
 
 def counters() -> Counters:
@@ -62,6 +62,9 @@ def install() -> None:
     """Register the backend with torch's dispatcher."""
     # torch has loaded its libraries' dependencies by now. This finds the libraries themselves, wherever torch is.
     ctypes.CDLL(f"{sys.modules['torch'].__path__[0]}/lib/libtorch_cpu.so")
+    if is_cuda_build():
+        ctypes.CDLL(str(ensure_libraries() / "cuda_build.so"))
+    os.environ["TORCH_DISABLE_NATIVE_JIT"] = "1"  # or torch replaces some CUDA kernels with Triton's
     backend().simgpu_install()
     backend().simgpu_set_hazard_handler(_log_hazard)
     atexit.register(backend().simgpu_set_hazard_handler, None)

@@ -60,7 +60,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     monitor = early_config.stash[_MONITOR] = Monitor(Path(directory.name))
     is_requested = early_config.known_args_namespace.simulated_gpu or import_hook.is_installed()
     if is_requested and not build.unavailable_reason():
-        build.ensure_library()
+        build.ensure_libraries()
         import_hook.install()
         os.environ.update(monitor.environment(int(os.environ.get("SIMGPU_COUNT", DEFAULT_GPUS))))
 
@@ -82,7 +82,7 @@ def gpu(pytestconfig: pytest.Config) -> Iterator[Runner]:
     """Return the runner for simulated GPUs, or skip the test if there can be none."""
     if reason := build.unavailable_reason():
         pytest.skip(reason)
-    build.ensure_library()
+    build.ensure_libraries()
     runner = Runner(pytestconfig.stash[_MONITOR])
     yield runner
     runner.close()

@@ -303,11 +303,11 @@ def test_it_counts_the_waits_of_the_host(gpu: Runner, tmp_path: Path) -> None:
 # --- Availability ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("cuda", "reason"), [("12.8", "needs the CPU build"), (None, "needs a C++20 compiler")])
+@pytest.mark.parametrize(("hip", "reason"), [("7.0", "needs a CPU or CUDA build"), (None, "needs a C++20 compiler")])
 def test_it_says_why_it_cannot_run(
-    cuda: str | None, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    hip: str | None, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "version.py").write_text(f"__version__ = '2.13.0'\ncuda = {cuda!r}\n")
+    (tmp_path / "version.py").write_text(f"__version__ = '2.13.0'\nhip = {hip!r}\n")
     monkeypatch.setattr(build, "_torch_dir", lambda: tmp_path)
     monkeypatch.setenv("CXX", str(tmp_path / "missing"))
     assert reason in build.unavailable_reason()

@@ -196,6 +196,7 @@ struct CUDAHooks final : CUDAHooksInterface {
   }
 };
 
-REGISTER_CUDA_HOOKS(CUDAHooks);
+// The priority replaces the hooks of a CUDA build.
+C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, c10::REGISTRY_PREFERRED, CUDAHooks);
 
 }  // namespace at

@@ -1,7 +1,8 @@
-// A CUDA backend for the CPU build of torch. This is the only translation unit, so torch's headers compile once.
+// A CUDA backend that needs no GPU. This is its only translation unit, so torch's headers compile once.
 //
 // It registers the kernels, and defines the functions that library.py calls.
 
+#include <ATen/native/transformers/attention.h>
 #include <ATen/ops/native_dropout_native.h>
 #include <torch/library.h>
 
@@ -59,6 +60,8 @@ void simgpu_install() {
   c10::impl::device_guard_impl_registry[static_cast<size_t>(c10::kCUDA)].store(new GuardImpl);
   c10::SetAllocator(c10::kCUDA, &device_allocator);
   at::setHostAllocator(c10::kCUDA, &pinned_allocator);
+  // A CUDA build would choose among fused attention kernels, which the simulator doesn't have.
+  at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);
   register_fork_handlers();
   register_kernels();
 }
