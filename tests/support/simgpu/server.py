@@ -3,6 +3,7 @@
 The server never initializes the driver, so each child can have its own number of GPUs.
 """
 
+import contextlib
 import gc
 import importlib
 import importlib.util
@@ -53,7 +54,10 @@ def run_job(
     """
     # Many libraries call torch.cuda.is_available() on import. Through NVML, that leaves the driver uninitialized.
     with default_env_vars(PYTORCH_NVML_BASED_CUDA_CHECK="1"):
-        for name in (*PRELOAD, *preload):
+        for name in PRELOAD:
+            with contextlib.suppress(ImportError):  # some exist only in certain versions of torch
+                importlib.import_module(name)
+        for name in preload:
             importlib.import_module(name)
         if module:
             import_file(*module)
