@@ -6,7 +6,7 @@ import pytest
 from cases import in_full
 from simgpu.runner import Runner
 
-from tests.system.gpu.test_nccl_binding import NCCL2
+from tests.system.gpu.test_nccl_binding import CHECKED
 
 SCRIPT = """
 import sys, torch, outlast
@@ -32,6 +32,6 @@ def test_ranks_with_two_gpus_bind_their_first(gpu: Runner, tmp_path: Path, optio
     (tmp_path / "train.py").write_text(SCRIPT)
     flags = ["--groups=2", "--ranks-per-group=2", "--gpus-per-rank=2", "--run-dir=run", "--page=off"]
     flags += ["--fault_tolerance.min_replica_size=2", "--fault_tolerance.process_group=nccl"]
-    result = gpu.outlast("launch", "train.py", *flags, "--", option, cwd=tmp_path, gpus=8, env=NCCL2, timeout_s=150)
+    result = gpu.outlast("launch", "train.py", *flags, "--", option, cwd=tmp_path, gpus=8, env=CHECKED, timeout_s=150)
     assert result.code == 0 and "is bound to" not in result.output, result.output
     assert result.output.count("notice: cudnn.benchmark is turned off during the run") == (option == "benchmark")

@@ -1,10 +1,11 @@
-"""A simulated GPU for the CPU build of torch. tests/README.md shows how tests use it.
+"""A simulated GPU for the CPU and CUDA builds of torch. tests/README.md shows how tests use it.
 
 Tensors report the device "cuda", `torch.cuda` is unchanged, and torch's CPU kernels do the arithmetic.
 
 | Part | Modules |
 |---|---|
 | The backend that torch dispatches to | `csrc/`, which `build` compiles and `library` loads |
+| What keeps a CUDA build's own kernels out | `csrc/cuda_build.cpp` |
 | What a CUDA build has in `torch._C` | `cuda_bindings` and `nccl`, which `import_hook` installs |
 | A kernel that varies by process | `autotuned`, which a test's model uses |
 | The tests' side | `plugin` for pytest, the `monitor` of hazards, and the `runner` with its `server` |
@@ -13,7 +14,7 @@ Tensors report the device "cuda", `torch.cuda` is unchanged, and torch's CPU ker
 |---|---|
 | `SIMGPU_COUNT` | The number of GPUs, up to 8. The default is 1, and `CUDA_VISIBLE_DEVICES` applies. |
 | `SIMGPU_MODELS` | The models of the GPUs, such as `H100,H100-PCIe`; see `cuda_bindings.MODELS`. |
-| `SIMGPU_NCCL2` | If set, NCCL binds a GPU when it is created, as from torch 2.15, and rejects a wrong one. |
+| `SIMGPU_CHECK_BINDING` | If set, a process group must bind the current GPU. NCCL binds one from torch 2.15. |
 | `SIMGPU_LOG` | The file to which stream hazards are appended. By default they go to stderr. |
 | `SIMGPU_USAGE` | A file of 8 bytes in which all processes count the kernels of their backward passes. |
 

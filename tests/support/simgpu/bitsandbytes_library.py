@@ -93,7 +93,7 @@ def _native(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def install() -> None:
-    """Add the functions to the library that bitsandbytes has loaded, which is the one for CPUs."""
+    """Add the functions to the library that bitsandbytes has loaded. With a CUDA build, they replace its own."""
     from bitsandbytes.cextension import lib
 
     functions: dict[str, Callable[..., Any]] = {

@@ -67,6 +67,7 @@ def _compiler() -> str:
 
 
 def _output_dir() -> Path:
+    """Return a directory whose name covers all inputs. The libraries contain torch's path, so that is one too."""
     inputs = [Path(__file__), *sorted(SOURCES.iterdir()), _torch_dir() / "version.py"]
     contents = [path.read_bytes() for path in inputs]
     key = hashlib.sha256(b"\0".join([*contents, bytes(_torch_dir().resolve())])).hexdigest()[:16]

@@ -164,7 +164,7 @@ def _memory_stats(index: int) -> dict[str, Any]:
 
 
 def _new_storage(cls: type, *args: Any, **options: Any) -> Any:
-    """Create an `UntypedStorage`. The CPU build can't do that for "cuda"."""
+    """Create an `UntypedStorage`. For "cuda", torch's own method bypasses the simulator."""
     device = options.get("device")
     if device is None or torch.device(device).type != "cuda":
         return _C.StorageBase.__new__(cls, *args, **options)
@@ -172,7 +172,7 @@ def _new_storage(cls: type, *args: Any, **options: Any) -> Any:
 
 
 def _resize_storage(storage: Any, num_bytes: int) -> Any:
-    """Resize an `UntypedStorage`. The CPU build can't do that for "cuda"."""
+    """Resize an `UntypedStorage`. For "cuda", torch's own method bypasses the simulator."""
     if storage.device.type != "cuda":
         return _C.StorageBase.resize_(storage, num_bytes)
     backend().simgpu_resize_storage(ctypes.c_void_p(storage._cdata), ctypes.c_size_t(num_bytes))

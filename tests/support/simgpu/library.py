@@ -60,8 +60,7 @@ def on_host_wait(callback: Callable[[], None]) -> Iterator[None]:
 
 def install() -> None:
     """Register the backend with torch's dispatcher."""
-    # torch has loaded its libraries' dependencies by now. This finds the libraries themselves, wherever torch is.
-    ctypes.CDLL(f"{sys.modules['torch'].__path__[0]}/lib/libtorch_cpu.so")
+    backend()  # first, because NVIDIA's libraries would otherwise load the real driver, if this host has one
     if is_cuda_build():
         ctypes.CDLL(str(ensure_libraries() / "cuda_build.so"))
     os.environ["TORCH_DISABLE_NATIVE_JIT"] = "1"  # or torch replaces some CUDA kernels with Triton's

@@ -1,7 +1,6 @@
 """A `ProcessGroupNCCL` whose data is carried by Gloo. csrc/collectives.h handles the calls of torch.distributed."""
 
 import os
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -75,22 +74,16 @@ class CollectiveQueue:
         self.lock = threading.Lock()
 
 
-class _OptionsType(type):
-    @property
-    def lazy_init(cls) -> bool:
-        """An option that only torch 2.15 and later have."""
-        if "SIMGPU_NCCL2" not in os.environ:
-            raise AttributeError("lazy_init")
-        return False
-
-
 class ProcessGroupNCCL(c10d.ProcessGroupGloo):
     """Gloo that torch registers for "cuda" alone, so that CPU tensors are rejected as they are with NCCL.
 
     Between groups, outlast calls `alltoall_base` on this object, which bypasses the dispatcher.
     """
 
-    class Options(metaclass=_OptionsType):
+    class Options:
+        if torch.__version__ >= "2.15":  # outlast recognizes `nccl2` by this option
+            lazy_init = False
+
         def __init__(self, is_high_priority_stream: bool = False) -> None:
             self.config = SimpleNamespace()
             self.split_from = None
@@ -99,8 +92,8 @@ class ProcessGroupNCCL(c10d.ProcessGroupGloo):
     def __init__(
         self, store: c10d.Store, rank: int, size: int, options: Options, device_id: torch.device | None = None
     ) -> None:
-        if "SIMGPU_NCCL2" in os.environ:
-            _check_binding(device_id or _default_device(rank, sys._getframe(1).f_locals))
+        if device_id and "SIMGPU_CHECK_BINDING" in os.environ:
+            _check_binding(device_id)
         super().__init__(store, rank, size, options._timeout)
         self._queue: CollectiveQueue | None = None
 
@@ -116,15 +109,6 @@ class ProcessGroupNCCL(c10d.ProcessGroupGloo):
         work = AllToAllWork(self._queue, output, source, lambda received, sent: on_gloo(received, sent, *args))
         self._queue.unsent.append(work)
         return work
-
-
-def _default_device(rank: int, caller: dict[str, Any]) -> torch.device:
-    """Return the GPU that `nccl2` binds, given the variables of the function that creates the backend."""
-    if "device_id" in caller:  # torch.distributed's, which in torch 2.15 passes the result of `_nccl2_device`
-        if caller["device_id"]:
-            return caller["device_id"]
-        rank = torch.distributed.distributed_c10d.get_node_local_rank() if "LOCAL_RANK" in os.environ else rank
-    return torch.device("cuda", rank % torch.cuda.device_count())
 
 
 def _check_binding(device: torch.device) -> None:
@@ -146,5 +130,5 @@ def _check_tensor(tensor: torch.Tensor) -> None:
 def install() -> None:
     """Make NCCL available to torch.distributed."""
     patch_torch_cuda()  # this is the first step after the import of `torch.cuda`
-    c10d.ProcessGroupNCCL = sys.modules["torch.distributed"].ProcessGroupNCCL2 = ProcessGroupNCCL
+    c10d.ProcessGroupNCCL = c10d.ProcessGroupNCCL2 = ProcessGroupNCCL
     c10d._DEFAULT_PG_NCCL_TIMEOUT = c10d._DEFAULT_PG_TIMEOUT

@@ -36,7 +36,7 @@ ONLY_ON_CPU = (
     "faults/test_rollback.py::test_a_run_whose_last_checkpoint_is_lost_is_not_finished",
     # It hides the GPUs.
     "titan/test_launch.py::test_config_without_a_gpu",
-    # The CPU build's profiler can't time a GPU, and raises an exception internally for every operator.
+    # The profiler can't time a simulated GPU, and raises an exception internally for every operator.
     "titan/test_trainer.py::test_leaders_share_one_wandb_run",
     # These test the tests.
     "parity/test_parity.py::test_a_few_dozen_programs_catch_a_planted_fault",

@@ -6,7 +6,7 @@ import torch
 import torch.distributed as dist
 from simgpu.runner import Runner
 
-NCCL2 = {"SIMGPU_NCCL2": "1"}
+CHECKED = {"SIMGPU_CHECK_BINDING": "1"}
 
 
 def connect_on_another_gpu(has_device_id: bool) -> None:
@@ -16,6 +16,6 @@ def connect_on_another_gpu(has_device_id: bool) -> None:
 
 
 def test_the_simulator_catches_a_wrong_gpu(gpu: Runner, tmp_path: Path) -> None:
-    options = {"cwd": tmp_path, "gpus": 4, "env": NCCL2 | {"LOCAL_RANK": "1"}}
+    options = {"cwd": tmp_path, "gpus": 4, "env": CHECKED | {"LOCAL_RANK": "1"}}
     assert "is bound to device cuda:1" in gpu.call(connect_on_another_gpu, False, **options).error
     assert gpu.call(connect_on_another_gpu, True, **options).value is None

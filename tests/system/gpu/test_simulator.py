@@ -6,6 +6,8 @@ import io
 import os
 import resource
 import signal
+import subprocess
+import sys
 import threading
 import time
 import warnings
@@ -311,6 +313,17 @@ def test_it_says_why_it_cannot_run(
     monkeypatch.setattr(build, "_torch_dir", lambda: tmp_path)
     monkeypatch.setenv("CXX", str(tmp_path / "missing"))
     assert reason in build.unavailable_reason()
+
+
+def test_it_keeps_the_driver_of_a_real_gpu_from_being_loaded(gpu: Runner, tmp_path: Path) -> None:
+    driver = tmp_path / "libcuda.so.1"
+    compiler = os.environ.get("CXX", "c++")
+    subprocess.run([compiler, "-shared", "-x", "c++", os.devnull, "-o", driver], check=True)
+    library_path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("LD_LIBRARY_PATH")]))
+    env = os.environ | gpu.environment() | {"LD_LIBRARY_PATH": library_path}
+    code = "import torch; torch.ones(1).cuda(); print(open('/proc/self/maps').read())"
+    libraries = subprocess.check_output([sys.executable, "-c", code], env=env, text=True)
+    assert "simgpu.so" in libraries and str(driver) not in libraries
 
 
 def time_between_events() -> list[float]:

@@ -196,7 +196,9 @@ struct CUDAHooks final : CUDAHooksInterface {
   }
 };
 
-// The priority replaces the hooks of a CUDA build.
-C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, c10::REGISTRY_PREFERRED, CUDAHooks);
+// Replaces the hooks of a CUDA build. Call it once they are registered, or torch prints a warning.
+inline void register_simulated_hooks() {
+  C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, c10::REGISTRY_PREFERRED, CUDAHooks);
+}
 
 }  // namespace at

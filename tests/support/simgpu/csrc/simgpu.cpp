@@ -57,6 +57,7 @@ void register_kernels() {
 extern "C" {
 
 void simgpu_install() {
+  at::register_simulated_hooks();
   c10::impl::device_guard_impl_registry[static_cast<size_t>(c10::kCUDA)].store(new GuardImpl);
   c10::SetAllocator(c10::kCUDA, &device_allocator);
   at::setHostAllocator(c10::kCUDA, &pinned_allocator);
@@ -134,6 +135,7 @@ void simgpu_unregister_pinned(void* pointer) {
 }
 
 // The library's soname is libcuda.so.1, so code that asks the real driver whether it is initialized gets this answer.
+// That also keeps a real driver from being loaded, and with it a real GPU from being used.
 int cuDeviceGetCount(int* count) {
   constexpr int kSuccess = 0;
   constexpr int kNotInitialized = 3;
