@@ -6,6 +6,7 @@ what earlier tests have left in the process, or spare libraries repeated work.
 
 import atexit
 import gc
+import multiprocessing
 import os
 import re
 import shutil
@@ -56,6 +57,12 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(*gc.get_threshold()[:2], 200)
         gc.enable()
+
+
+def pytest_collection_finish() -> None:
+    """Have the fork server of `multiprocessing` import the selected tests' libraries, or each worker would."""
+    libraries = ("pytest", "torch", "datasets", "outlast.hf", "outlast.lightning", "lightning", "loader_scripts")
+    multiprocessing.set_forkserver_preload([name for name in libraries if name in sys.modules])
 
 
 def pytest_unconfigure() -> None:

@@ -10,6 +10,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 
 from outlast.core.checkpoint.serialization import flatten, unflatten
 from outlast.programs.data.batch_source import BatchSource
+from outlast.programs.data.streams import worker as stream_worker
 
 
 class Numbers(IterableDataset):
@@ -18,6 +19,12 @@ class Numbers(IterableDataset):
     def __init__(self, stop: int, start: int = 0) -> None:
         self.start, self.stop = start, stop
         self.decoded = itertools.count().__next__  # not an attribute that a pass changes
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"decoded": None}  # a counter can't be pickled
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, decoded=itertools.count().__next__)
 
     def own(self) -> list[int]:
         info, numbers = get_worker_info(), range(self.start, self.stop)
@@ -105,6 +112,11 @@ class Shuffled(Numbers):
     def __iter__(self) -> Iterator[Any]:
         numbers = self.own()
         return iter(random.Random(self.epoch).sample(numbers, len(numbers)))
+
+
+def snapshot_often(worker: int) -> None:
+    """Do in a worker what the fixture `frequent_snapshots` does in a test's process."""
+    stream_worker.STATE_INTERVAL = 4
 
 
 def plain(batch: Any) -> Any:

@@ -18,6 +18,7 @@ import outlast
 from outlast.programs.data.streams import worker as stream_worker
 
 SAMPLES, EPOCHS = 150, 2
+stream_worker.STATE_INTERVAL = 4
 
 
 def augment(samples):
@@ -63,7 +64,6 @@ STREAMS = {
 
 
 def main(name):
-    stream_worker.STATE_INTERVAL = 4
     torch.manual_seed(0)
     model, loader = nn.Linear(1, 1), STREAMS[name]()
     model.uses = nn.Parameter(torch.zeros(SAMPLES))

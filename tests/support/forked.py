@@ -14,6 +14,7 @@ import gc
 import inspect
 import json
 import multiprocessing
+import multiprocessing.util
 import os
 import runpy
 import select
@@ -355,6 +356,7 @@ def _run_as_interpreter(words: list[str], env: Mapping[str, str]) -> NoReturn:
     for finalizer in [*weakref.finalize._registry]:  # or this process would delete the parent's temporary directories
         finalizer.atexit = False
     multiprocessing.set_start_method(None, force=True)  # the parent may have chosen one
+    multiprocessing.process.ORIGINAL_DIR = str(Path.cwd())  # pyright: ignore  # where a worker finds the script
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.SIG_DFL)
@@ -386,6 +388,7 @@ def _run_as_interpreter(words: list[str], env: Mapping[str, str]) -> NoReturn:
         code = 1
     with contextlib.suppress(BaseException):
         threading._shutdown()  # pyright: ignore
+        multiprocessing.util._exit_function()  # pyright: ignore  # a fork server's workers would outlive this process
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError):
             stream.flush()

@@ -41,6 +41,7 @@ from outlast.lightning.ranks.rank_setup import showing_ranks, why_no_rank_loop
 from outlast.lightning.run_selection import sampling_of, select_checkpoint
 from outlast.lightning.sanity_check import SanityCheck
 from outlast.programs.api.resume.default_seed import default_seed
+from outlast.programs.data.worker_start import forking_unpicklable_workers
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.patching import replaced
@@ -190,6 +191,7 @@ def _adapted(trainer: Any, context: TrainingContext, options: Mapping[str, Any])
         select = functools.partial(select_checkpoint, trainer, context, checkpoints._select_ckpt_path)
         stack.enter_context(replaced(checkpoints, "_select_ckpt_path", select))
         stack.enter_context(replaced(signals, "_has_already_handler", has_program_handler))
+        stack.enter_context(forking_unpicklable_workers())  # a data module refers to the trainer
         if context.is_launched and trainer.progress_bar_callback:
             stack.enter_context(printing_metrics(trainer))
         loop.leader_role = LeaderRole(trainer)

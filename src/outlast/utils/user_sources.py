@@ -42,7 +42,7 @@ def is_user_module(name: object) -> bool:
     """Return whether a module belongs to the user's program, as code that was run without an import does."""
     if not isinstance(name, str):  # the `__module__` of Cython's types is a descriptor
         return False
-    if name == "__main__" or name.startswith("outlast.examples."):
+    if name in ("__main__", "__mp_main__") or name.startswith("outlast.examples."):
         return True
     package = name.partition(".")[0]
     if _is_library(name) or (package in sys.stdlib_module_names and not _file_of(sys.modules.get(name))):

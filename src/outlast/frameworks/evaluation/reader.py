@@ -81,7 +81,7 @@ class PlannedReader:
             options: dict[str, Any] = {**worker_options(self.loader), "persistent_workers": True}
             options |= process_options(self.loader.multiprocessing_context, self.loader.worker_init_fn)
             self._workers = DataLoader(self._batches, None, sampler=self._plan, generator=torch.Generator(), **options)
-        sentinel = set[None]()  # while this object exists, forked workers leave signals to this process
+        sentinel = set[None]()  # while this object exists, new workers leave signals to this process
         shield_loader_workers(sentinel)
         self._iterator = start_workers(self._workers)
 

@@ -46,6 +46,7 @@ from outlast.launch.rank.rank_setup import (
     start_heartbeat,
 )
 from outlast.launch.rank.unmodified.after_training import AfterTraining
+from outlast.launch.rank.unmodified.child_processes import prepare_children
 from outlast.launch.rank.unmodified.output_watch import watch_outputs
 from outlast.launch.rank.unmodified.supervision import has_started, prepare_script
 from outlast.launch.rank.unmodified.torchft_scripts import describe_missing_variable
@@ -70,6 +71,8 @@ def run_script(plan: RankPlan) -> int:
     launch_context.adopt(plan)
     if plan.outputs or plan.files:
         watch_outputs()
+    if plan.placement:
+        prepare_children()
     start_heartbeat(plan.config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
     start = ScriptStart()
     if plan.config.job.run_dir:

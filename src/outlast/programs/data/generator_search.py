@@ -150,7 +150,13 @@ class GeneratorSearch:
             if isinstance(module, types.ModuleType) and is_user_module(module.__name__):
                 used += [(vars(module), name) for name in attributes]
         self._watched_globals += used
-        return [(f"{namespace.get('__name__')}.{name}", namespace.get(name)) for namespace, name in used]
+        return [(f"{_module_name(namespace)}.{name}", namespace.get(name)) for namespace, name in used]
+
+
+def _module_name(namespace: dict[str, Any]) -> str:
+    """Return a module's name in the main process. A worker that isn't a fork runs the script under another one."""
+    name = str(namespace.get("__name__"))
+    return "__main__" if name == "__mp_main__" else name
 
 
 def _distinct_items(container: Any) -> list[Any]:

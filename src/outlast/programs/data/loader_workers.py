@@ -4,7 +4,6 @@ Each reader is a `DataLoader` with one worker, which is sent one request at a ti
 here too: `worker_init_fn`, `get_worker_info`, shared memory, timeouts.
 """
 
-import multiprocessing
 import os
 import weakref
 from collections.abc import Callable
@@ -23,10 +22,12 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 from outlast.errors import DataError
 from outlast.programs.data.batch_loading import CPU, BatchRequest, pin_batch
 from outlast.programs.data.batch_source import ExpectedReads
+from outlast.programs.data.worker_start import default_context
 from outlast.utils.background import run_into_future
 from outlast.utils.processes.forking import without_fork_warning
 from outlast.utils.processes.parent_death import die_with_parent
 from outlast.utils.processes.signals import block_stop_signals, shield_loader_workers
+from outlast.utils.processes.worker_imports import preload_for_workers
 
 CLOSE_TIMEOUT_S = 5.0
 """Seconds that a data loader worker gets to finish its current batch before it is killed."""
@@ -79,7 +80,7 @@ class PrefetchPool:
     or without announcements, to continue the pattern of the earlier ones.
 
     One extra worker loads the batches that weren't predicted. So no request waits behind a wrong prediction, and the
-    dataset is never used in this process, from which new workers are forked.
+    dataset is never used in this process, from which new workers get it.
 
     Args:
         loader: Provides `num_workers` and `prefetch_factor`.
@@ -251,8 +252,8 @@ class _Reader:
                 queue._thread.join(CLOSE_TIMEOUT_S)
 
     def _start_worker(self) -> None:
-        """Start a worker process. It is forked when its loader is first iterated, and lasts as long as the loader."""
-        sentinel = set[None]()  # while this object exists, forked workers leave signals to this process
+        """Start a worker process. It starts when its loader is first iterated, and lasts as long as the loader."""
+        sentinel = set[None]()  # while this object exists, new workers leave signals to this process
         shield_loader_workers(sentinel)
         self._requests.clear()
         self._worker = DataLoader[Any](**self._options, sampler=self._requests, generator=torch.Generator())
@@ -288,7 +289,8 @@ def process_options(context: Any, user_init_fn: Callable[[int], None] | None, **
         user_init_fn: The `worker_init_fn` of the user's loader.
         worker_info: The fields of `get_worker_info()` to override, besides `dataset`.
     """
-    context = context or multiprocessing.get_context("fork")  # scripts have no main guard
+    preload_for_workers()
+    context = context or default_context()
     parent = 0 if context.get_start_method() == "forkserver" else os.getpid()  # a fork server exits with this process
     init_fn = partial(_init_worker, parent, worker_info, user_init_fn)
     return {"multiprocessing_context": context, "worker_init_fn": init_fn}
@@ -305,12 +307,11 @@ def _init_worker(parent: int, worker_info: dict[str, int], user_init_fn: Callabl
 
 def start_workers(loader: Any) -> Any:
     """Return an iterator over a loader that has `process_options`. Raise `DataError` if its dataset can't be sent."""
-    # Libraries may start threads in the child before it blocks signals. They inherit this thread's signal mask.
-    is_forked = loader.multiprocessing_context.get_start_method() == "fork"
     # A forked worker never leaves a device's context, which passes each of its torch calls through Python.
     on_cpu = nullcontext() if torch.get_default_device() == CPU else CPU
     try:
-        with on_cpu, without_fork_warning(), block_stop_signals() if is_forked else nullcontext():
+        # Libraries may start threads in a fork before it blocks signals. They inherit this thread's signal mask.
+        with on_cpu, without_fork_warning(), block_stop_signals():
             return iter(loader)
     except (TypeError, AttributeError, PicklingError) as e:
         raise DataError(

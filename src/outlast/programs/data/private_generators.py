@@ -45,6 +45,10 @@ class PrivateGenerators:
         self._recreated = set[str]()
         """The paths at which every call puts a new generator."""
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the search, because a worker that isn't a fork has its own global variables."""
+        return vars(self) | {"_search": None}
+
     def record_seeds(self, function: Callable[[], object] = lambda: None) -> dict[str, int | None]:
         """Set and return `user_seeds`, including those of the generators that `function` creates."""
         self.user_seeds = self._read_seeds()

@@ -17,6 +17,7 @@ from outlast.programs.effects.watch import Watch, watch_objects
 from outlast.programs.state.tracking.objects import Kind, Scope, c_memory
 from outlast.programs.state.tracking.ownership import summarize
 from outlast.programs.state.tracking.snapshot import Change, Limits
+from outlast.utils.processes.start_methods import default_start_method
 
 NUM_FIRST_READS = 8
 """How many of a process's reads are observed thoroughly."""
@@ -101,9 +102,15 @@ class _OwnMemory(Scope):
     """Omits the memory that other processes may write, and that of a GPU, which a forked worker can't read."""
 
     def kind_of(self, value: Any) -> Kind:
-        if issubclass(type(value), Tensor) and (not value.is_cpu or value.layout != torch.strided or value.is_shared()):
+        if issubclass(type(value), Tensor) and (not value.is_cpu or value.layout != torch.strided or _is_shared(value)):
             return Kind.RESOURCE
         return super().kind_of(value) if c_memory(value) is None else Kind.RESOURCE
+
+
+def _is_shared(tensor: Tensor) -> bool:
+    """Return whether the program has put a tensor into shared memory. A worker that isn't a fork gets all there."""
+    is_sent = get_worker_info() is not None and default_start_method() != "fork"
+    return tensor.is_shared() and not is_sent
 
 
 def _changes_batch(load: Callable[[], Any], batch_hash: int, before: Watch, between: Watch) -> bool:

@@ -23,6 +23,7 @@ from typing import Any
 from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.sandbox import SYSTEM_DIRS
 from outlast.utils.import_hooks import when_imported
+from outlast.utils.processes.start_methods import fork_by_default
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _CHANGES_CONTENTS = ("os.truncate", "os.chmod", "os.utime", "sqlite3.connect")
@@ -78,6 +79,7 @@ class Mirror:
         # Loader workers create sockets there, and the view of TMPDIR may exceed the 107 bytes of a socket's path.
         short_path = f"/proc/{os.getpid()}/fd/{os.open(self._root.parent, os.O_PATH)}"
         vars(multiprocessing.current_process())["_config"]["tempdir"] = short_path
+        fork_by_default()  # any other child would run the script's top level again, without the hooks below
         sys.addaudithook(self._on_event)
         for module in _DIVERTED:
             when_imported(module, self._divert)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import signal
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 FileId = tuple[int, int]
 """The device and the inode of a file."""
 _FLAGS = re.compile(r"^flags:\s*([0-7]+)", re.MULTILINE)
+_PENDING_SIGNALS = re.compile(rb"^ShdPnd:\s*([0-9a-f]+)", re.MULTILINE)
 
 
 def files_open_for_writing() -> set[Path]:
@@ -22,8 +24,17 @@ def files_open_for_writing() -> set[Path]:
 
 def files_with_writers() -> set[FileId]:
     """Return the files that any process can write through a descriptor, as far as this user can see."""
-    processes = (name for name in os.listdir("/proc") if name.isdecimal())
+    processes = (name for name in os.listdir("/proc") if name.isdecimal() and not _is_killed(name))
     return {id for process in processes for link in writing_descriptors(process) if (id := file_id(link))}
+
+
+def _is_killed(process: str) -> bool:
+    """Return whether a process has got SIGKILL. It keeps its descriptors until it has released its memory."""
+    with suppress(OSError):
+        pending = _PENDING_SIGNALS.search(Path("/proc", process, "status").read_bytes())
+        if pending:
+            return bool(int(pending[1], 16) & (1 << (signal.SIGKILL - 1)))
+    return False
 
 
 def writing_descriptors(process: str = "self") -> Iterator[Path]:

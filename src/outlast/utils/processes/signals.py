@@ -7,16 +7,21 @@ main process that it belongs to.
 """
 
 import contextlib
+import functools
 import os
+import select
 import signal
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from multiprocessing import util
 from types import FrameType
 from typing import ClassVar, NoReturn
 
 from outlast.errors import EXIT_STOPPED
+from outlast.utils.processes.process_handle import ProcessHandle
+from outlast.utils.processes.start_methods import Call, call_in_children, start_interpreters_in
 from outlast.utils.processes.stop_token import StopToken
 
 STOP_SIGNALS = (
@@ -45,6 +50,10 @@ Handler = Callable[[int, FrameType | None], None]
 
 _stop_tokens: list[StopToken] = []
 """The tokens of this process's runs."""
+_shield_owners = weakref.WeakValueDictionary[int, object]()
+"""The arguments of `shield_loader_workers` that are still alive."""
+_shielded_pid = 0
+"""This process's id, if it accepts only its parent's signals."""
 
 
 class KeyPressTracker:
@@ -257,22 +266,63 @@ def program_handlers() -> dict[int, Handler]:
 
 
 def shield_loader_workers(owner: object) -> None:
-    """Shield the processes that `multiprocessing` forks while `owner` is alive, such as loader workers, from signals.
+    """Shield the processes that `multiprocessing` starts while `owner` is alive, such as loader workers, from signals.
 
     Otherwise a stop signal sent to the entire job would kill them before the current step is finished. Their parent can
     still stop them with `terminate()`.
     """
-    util.register_after_fork(owner, _accept_only_parent_signals)
+    util.register_after_fork(owner, _shield_fork)
+    _shield_owners[id(owner)] = owner
+    shield_servers()
 
 
-def _accept_only_parent_signals(_: object) -> None:
-    parent = os.getppid()
+@functools.cache
+def shield_servers() -> None:
+    """Block the stop signals in the fork server and the resource tracker of `multiprocessing`, if those start later.
+
+    Both exit when the last of the program's processes has. A worker counts as dead if its fork server is.
+    """
+
+    def child_call() -> Call:
+        return functools.partial(_set_up_child, os.getpid(), is_shielded=bool(_shield_owners))
+
+    start_interpreters_in(block_stop_signals)
+    call_in_children(child_call)
+
+
+def _set_up_child(parent: int, is_shielded: bool) -> None:
+    """Set up a child that isn't a fork, and whose stop signals are blocked."""
+    # torch's workers watch only the fork server, which in turn waits for them. So a killed parent would leave both.
+    threading.Thread(target=_exit_after, args=(ProcessHandle(parent),), name="parent", daemon=True).start()
+    if is_shielded:
+        _accept_only_signals_of(parent)
+        shield_loader_workers(_set_up_child)  # its own children inherit the blocked signals
+    else:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+
+
+def _exit_after(parent: ProcessHandle) -> None:
+    poll = select.poll()
+    poll.register(parent, select.POLLIN)
+    poll.poll()
+    os._exit(1)
+
+
+def _shield_fork(_: object) -> None:
+    if _shielded_pid != os.getpid():  # a fork server's child runs these functions too
+        _accept_only_signals_of(os.getppid())
+
+
+def _accept_only_signals_of(parent: int) -> None:
+    global _shielded_pid
+    _shielded_pid = os.getpid()
+    forked_by = os.getppid()
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 
     def wait_for_parent_signal() -> None:
         while True:
             info = signal.sigwaitinfo(STOP_SIGNALS)
-            if info.si_pid == parent or os.getppid() != parent:
+            if info.si_pid == parent or os.getppid() != forked_by:
                 os._exit(0)  # like torch's own workers: DataLoader treats any other exit as a failure
 
     threading.Thread(target=wait_for_parent_signal, name="signals", daemon=True).start()

@@ -176,7 +176,7 @@ def test_a_finished_run_that_is_launched_again_ends_with_the_same_files(tmp_path
 def test_a_log_that_the_workers_of_a_loader_have_inherited_is_not_taken_for_a_shared_one(tmp_path: Path) -> None:
     text = """
         log = open("log.txt", "w", buffering=1)
-        loader = torch.utils.data.DataLoader(torch.randn(48, 2), 4, num_workers=2)
+        loader = torch.utils.data.DataLoader(torch.randn(48, 2), 4, num_workers=2, multiprocessing_context="fork")
         for step, x in enumerate(loader):
             optimizer.zero_grad()
             model(x).square().mean().backward()

@@ -2,7 +2,7 @@
 
 import pytest
 from cases import by_check
-from stream_datasets import plain_epochs, train
+from stream_datasets import plain_epochs, snapshot_often, train
 from torch.utils.data import DataLoader
 
 from outlast.programs.data.streams.resumable_shuffle import _matches_library
@@ -14,7 +14,7 @@ from tests.unit.programs.data.test_library_streams import frequent_snapshots as 
 @pytest.mark.parametrize("name", by_check(["shuffled"], full=PIPELINES))
 def test_datasets_streams_resume_exactly_from_snapshots(name, workers, capsys):
     def make():
-        return DataLoader(PIPELINES[name](), 2, num_workers=workers)
+        return DataLoader(PIPELINES[name](), 2, num_workers=workers, worker_init_fn=snapshot_often)
 
     assert train(opener(make), 2, restarts=lambda step: step % 7 == 0) == plain_epochs(make(), 2)
     # datasets 5 can't load a worker's state of a concatenation, which has one entry for each of that worker's shards.

@@ -9,6 +9,7 @@ from stream_datasets import (
     Resumable,
     Unsavable,
     plain_epochs,
+    snapshot_often,
     train,
 )
 from torch.utils.data import DataLoader
@@ -27,7 +28,7 @@ from tests.unit.programs.data.test_streamed_source import frequent_snapshots as 
 )
 def test_workers_give_the_plain_loaders_batches_through_restarts(kind, options, capsys):
     def make():
-        return DataLoader(kind(101), 2, num_workers=2, **options)
+        return DataLoader(kind(101), 2, num_workers=2, worker_init_fn=snapshot_often, **options)
 
     assert train(opener(make), 2, restarts=lambda step: step % 7 == 0) == plain_epochs(make(), 2)
     assert ("replays the stream" in capsys.readouterr().out) == (kind in (OffByOne, Unsavable))

@@ -99,5 +99,7 @@ def test_a_replaced_fetcher_loads_each_batch_once(monkeypatch, workers):
             return 2 * batch if torch.is_tensor(batch) else batch
 
     monkeypatch.setattr(fetch, "_MapDatasetFetcher", Unpacking)
-    loader = DataLoader(Rows(), batch_sampler=[[[0], [1, 2]], [[3, 4], [5]]], num_workers=workers)
+    sampler = [[[0], [1, 2]], [[3, 4], [5]]]
+    context = "fork" if workers else None  # no other worker has the patch
+    loader = DataLoader(Rows(), batch_sampler=sampler, num_workers=workers, multiprocessing_context=context)
     assert train(lambda: (loader, open_source(loader, 0)), 1) == plain_epochs(loader, 1)

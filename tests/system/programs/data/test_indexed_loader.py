@@ -6,7 +6,6 @@ import subprocess
 import threading
 import time
 from functools import partial
-from pathlib import Path
 from threading import Thread
 from typing import Any
 
@@ -43,35 +42,56 @@ def test_loading_leaves_the_rng_state_of_the_script_unchanged() -> None:
         assert torch.equal(generator.get_state(), torch.Generator().manual_seed(8).get_state())
 
 
-def test_a_worker_runs_the_worker_init_fn(tmp_path: Path) -> None:
+def init_worker(number: int) -> None:
+    info: Any = get_worker_info()
+    info.dataset.length = 100 + number
+    assert info.id == number
+
+
+def length(_: Any) -> tuple[int, int]:
+    info: Any = get_worker_info()
+    return info.dataset.length - info.id, info.num_workers
+
+
+def test_a_worker_runs_the_worker_init_fn() -> None:
     """Also check that `get_worker_info` returns the user's dataset."""
-
-    def init_worker(number: int) -> None:
-        info: Any = get_worker_info()
-        info.dataset.length = 100 + number
-        assert info.id == number
-
-    def length(_: Any) -> tuple[int, int]:
-        info: Any = get_worker_info()
-        return info.dataset.length - info.id, info.num_workers
-
     indexed = batches(DataLoader(Noisy(), 4, num_workers=1, worker_init_fn=init_worker, collate_fn=length))
     assert [indexed[n] for n in range(3)] == [(100, 2)] * 3
 
 
-def test_torch_calls_in_a_worker_are_not_intercepted() -> None:
-    loader = DataLoader(range(2), num_workers=1, collate_fn=lambda _: has_torch_function([torch.zeros(1)]))
+def is_forked(_: Any) -> bool:
+    parent = multiprocessing.parent_process()
+    assert parent
+    return parent.pid == os.getppid()
+
+
+def test_a_worker_has_the_default_start_method_unless_it_cannot_be_pickled() -> None:
+    loader = DataLoader(range(2), num_workers=1, collate_fn=is_forked)
+    assert batches(loader)[0] is next(iter(loader))
+    assert batches(range(2), num_workers=1, collate_fn=lambda samples: is_forked(samples))[0]
+
+
+def is_intercepted(_: Any) -> bool:
+    return has_torch_function([torch.zeros(1)])
+
+
+def test_torch_calls_in_a_forked_worker_are_not_intercepted() -> None:
+    loader = DataLoader(range(2), num_workers=1, collate_fn=is_intercepted, multiprocessing_context="fork")
     assert batches(loader)[0] is next(iter(loader)) is False
 
 
-def test_a_worker_leaves_signals_to_its_parent_and_is_replaced_if_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_a_worker_leaves_signals_to_its_parent_and_is_replaced_if_killed(
+    monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
     monkeypatch.setattr(_MultiProcessingDataLoaderIter._try_get_data, "__defaults__", (0.2,))  # default: 5 s
     others, threads = (
         {*multiprocessing.active_children()},
         [partial(Thread, target=time.sleep, args=(60,), daemon=True)],
     )
     os.register_at_fork(after_in_child=lambda: [make().start() for make in threads])  # as telemetry libraries do
-    in_process, indexed = batches(DataLoader(Noisy(99), 4)), batches(DataLoader(Noisy(99), 4, num_workers=1))
+    in_process = batches(DataLoader(Noisy(99), 4))
+    indexed = batches(DataLoader(Noisy(99), 4, num_workers=1, multiprocessing_context=method))
     read = [as_lists(indexed[n]) for n in (0, 1)]  # both workers have started
     threads.clear()
     readers = {*multiprocessing.active_children()} - others

@@ -17,11 +17,13 @@ CASES = [("shuffled", "with_validation", True), ("endless", "enumerate", False),
 class Counted(Noisy):
     """Counts the reads of all workers."""
 
-    reads = multiprocessing.Value("i")
+    def __init__(self, length: int, reads: Any) -> None:
+        super().__init__(length)
+        self.reads = reads
 
     def __getitem__(self, index: int) -> Any:
-        with Counted.reads.get_lock():
-            Counted.reads.value += 1
+        with self.reads.get_lock():
+            self.reads.value += 1
         return super().__getitem__(index)
 
 
@@ -33,12 +35,14 @@ def test_a_restart_changes_no_bit(loader: str, script: str, is_persistent: bool,
 
 
 def test_the_workers_read_only_a_few_batches_again() -> None:
+    reads = multiprocessing.Value("i")
+
     def make() -> Any:
-        Counted.reads.value = 0
-        return DataLoader(Counted(100), shuffle=True, num_workers=2)
+        reads.value = 0
+        return DataLoader(Counted(100, reads), shuffle=True, num_workers=2)
 
     assert resume_after(71, one_loop(iter), make)
-    assert Counted.reads.value <= 3 + 3 + 2 * 4  # the steps, the replay, and the prefetching of two iterators
+    assert 0 < reads.value <= 3 + 3 + 2 * 4  # the steps, the replay, and the prefetching of two iterators
 
 
 def test_each_worker_resumes_its_stream_from_its_own_state(capsys: Capture) -> None:

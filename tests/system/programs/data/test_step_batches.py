@@ -2,6 +2,7 @@
 
 import multiprocessing
 from contextlib import closing
+from functools import partial
 
 import torch
 from torch.utils.data import DataLoader
@@ -10,13 +11,20 @@ from outlast.programs.data.open_source import open_source
 from outlast.programs.data.step_batches import StepBatches
 
 
+def count_reads(reads, samples):
+    reads[samples] += 1
+    return samples[0]
+
+
+def announce_fourth(loaded, samples):
+    if samples == [3]:
+        loaded.release()
+    return samples[0]
+
+
 def test_workers_read_only_the_assigned_batches_and_those_that_every_step_reads_besides():
     reads = torch.zeros(60, dtype=torch.int64).share_memory_()
-
-    def collate(samples):
-        reads[samples] += 1
-        return samples[0]
-
+    collate = partial(count_reads, reads)
     with closing(open_source(DataLoader(range(60), num_workers=2, collate_fn=collate), 0)) as source:
         reads.zero_()
         for start in range(0, 60, 12):
@@ -28,12 +36,7 @@ def test_workers_read_only_the_assigned_batches_and_those_that_every_step_reads_
 
 def test_a_batch_that_is_read_again_after_the_microbatches_is_prefetched_again():
     loaded = multiprocessing.Semaphore(0)
-
-    def collate(samples):
-        if samples == [3]:
-            loaded.release()
-        return samples[0]
-
+    collate = partial(announce_fourth, loaded)
     with closing(open_source(DataLoader(range(8), num_workers=1, collate_fn=collate), 0)) as source:
         batches = StepBatches(source, 0, range(4))
         batches.later_reads = [3]

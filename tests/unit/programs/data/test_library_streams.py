@@ -1,6 +1,7 @@
 """Sources over the loaders and streams of `datasets`, torchdata and accelerate give those libraries' own batches."""
 
 import random
+from functools import partial
 
 import datasets
 import numpy as np
@@ -42,9 +43,12 @@ def pack(batch):
     return {"x": [batch["x"][i : i + 2] for i in range(0, len(batch["x"]) - 1, 2)]}
 
 
+def add_noise(rng, row):
+    return {"x": row["x"] + rng.random()}
+
+
 def with_own_generator():
-    rng = np.random.default_rng(0)
-    return arrow().map(lambda row: {"x": row["x"] + rng.random()})
+    return arrow().map(partial(add_noise, np.random.default_rng(0)))
 
 
 PIPELINES = {

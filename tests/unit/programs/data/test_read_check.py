@@ -15,7 +15,7 @@ vars(dataset).update(epoch=0, reads=0, cache={{}}, shard=None)
 def read(self, index):
 {}
 Rows.__getitem__ = read
-loader = DataLoader(dataset, 2, num_workers={})"""
+loader = DataLoader(dataset, 2, {})"""
 FOLLOWS_EPOCH = """row = self.x[(index + self.epoch) % 8]
 self.epoch = int(now.epoch)
 return row"""
@@ -30,7 +30,9 @@ HARMLESS = {
 
 
 def script(getitem: str, num_workers: int = 0) -> dict[str, str]:
-    return {"setup": SETUP.format(textwrap.indent(getitem, "    "), num_workers), "head": "now.epoch = epoch // 2"}
+    # Only a fork can see the method that the script assigns.
+    options = f"num_workers={num_workers}, multiprocessing_context='fork'" if num_workers else ""
+    return {"setup": SETUP.format(textwrap.indent(getitem, "    "), options), "head": "now.epoch = epoch // 2"}
 
 
 @pytest.mark.parametrize("name", HARMLESS)

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import ClassVar
 
 from outlast.config.context.launch_context import launch_context
 from outlast.launch.outputs.journal import Journal, note
@@ -40,13 +41,16 @@ class FileObserver:
         manifests: Name the versions to keep.
     """
 
+    rank_pid: ClassVar[int | None] = None
+    """The rank's process id, in a child that hasn't inherited the rank's observer."""
+
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._history = journal.read()
         """The journal as of the last time that a path was unknown."""
         self.storage = FileStorage(journal, lambda: journal.read().created_dirs)
         self.manifests = Manifests(journal.run_dir)
-        self._pid = os.getpid()
+        self._pid = self.rank_pid or os.getpid()
         self._started_ns = time.time_ns()
         self._read = set[str]()
         """The paths that the code before training has read, or has tried to."""

@@ -91,9 +91,6 @@ for _package in ("lightning.pytorch", "pytorch_lightning"):
 
 def watch_outputs() -> None:
     """Record the files that this process and its forks write from now on, and finally the modules that it has added."""
-    for target, record in _CALLS.items():
-        module, _, name = target.partition(":")
-        when_imported(module, functools.partial(_wrap, name, record))
     journal = _journal()
     note(Preparation(time.time_ns(), launch_context.group))
     if journal.store:
@@ -106,6 +103,20 @@ def watch_outputs() -> None:
     if files := rank_files():
         for name in ("stat", "lstat"):  # neither has an audit event
             files.until_arrival.enter_context(replaced(os, name, _noting_absence(getattr(os, name), observer)))
+    _install_hooks(journal)
+
+
+def watch_outputs_of_child(rank_pid: int, temporary_dir: str) -> None:
+    """Record the files that this process writes from now on, except in a directory. It isn't a fork of its rank."""
+    _temporary.add(temporary_dir, is_outlasts=True)
+    FileObserver.rank_pid = rank_pid
+    _install_hooks(_journal())
+
+
+def _install_hooks(journal: Journal) -> None:
+    for target, record in _CALLS.items():
+        module, _, name = target.partition(":")
+        when_imported(module, functools.partial(_wrap, name, record))
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
         if event not in _EVENTS:
@@ -130,7 +141,7 @@ def watch_outputs() -> None:
             if launch_context.has_begun and event in ("open", "os.rename"):
                 note(Directory(cache, "cache"))
         elif event == "shutil.copyfile":
-            observer.on_processing(_absolute(args[0]))
+            _observer().on_processing(_absolute(args[0]))
             if (kind := _kind_of(journal, _absolute(args[0]))) != "file":
                 _note_truncation(path, kind)
         elif event in ("os.rename", "os.link"):
