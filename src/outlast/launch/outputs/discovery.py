@@ -22,7 +22,7 @@ from outlast.core.run_dir.own_files import is_own_path
 from outlast.launch.outputs.disk import CACHE_TAG, run_files, shared_dirs, tagged_caches
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.names import RESTARTS, SHARED_MEMORY, parent_of, path_of, root_of, upwards
+from outlast.launch.outputs.names import RESTARTS, SHARED_MEMORY, parent_of, path_string_of, root_of, upwards
 from outlast.launch.outputs.records import Finding, version_of
 
 MAX_QUICK_ENTRIES = 2000
@@ -97,7 +97,7 @@ class _Search:
 
         excluded = {journal.run_dir, journal.store, *history.excluded, *history.caches, *history.checkpoints} - {""}
         known = {*history.paths, *history.nearby, *(file.path for file in run_files(journal)), *excluded}
-        known.update(str(path_of(journal, name)) for name in (*history.downloaded_s, *history.log_transfers))
+        known.update(path_string_of(journal, name) for name in (*history.downloaded_s, *history.log_transfers))
         self._known = {*map(self._resolve, known), *map(os.path.realpath, excluded)}
         directories = {*map(parent_of, self._known), *self._queued}
         self._explained_dirs = {above for directory in directories for above in upwards(directory)}
@@ -172,7 +172,7 @@ def _places(journal: Journal, history: History) -> list[_Place]:
     """Return the directories at which a search begins, with the likeliest first."""
     kept_open = (history.logs | history.prepared.keys()) - history.preparing
     changed = {path for path in kept_open if version_of(path) != history.prepared.get(path)}
-    downloaded = (str(path_of(journal, name)) for name in history.downloaded_s)
+    downloaded = (path_string_of(journal, name) for name in history.downloaded_s)
     checkpoints = history.checkpoints
     results = {*history.written_in_training, *changed, *downloaded, *checkpoints}
     result_dirs = {each for each in {*map(parent_of, results)} if not root_of(each, checkpoints)}

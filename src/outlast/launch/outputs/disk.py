@@ -18,7 +18,7 @@ from outlast.launch.outputs.names import (
     SHARED_MEMORY,
     Namer,
     parent_of,
-    path_of,
+    path_string_of,
     root_of,
     upwards,
 )
@@ -34,7 +34,7 @@ _NO_SUCH_FILE = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG, 
 def scan(journal: Journal, history: History) -> Disk:
     """Return the state of the files that the program may have written. This takes one `lstat` for each."""
     paths = history.paths
-    paths.update(str(path_of(journal, name)) for name in history.downloaded_s)
+    paths.update(path_string_of(journal, name) for name in history.downloaded_s)
     for directory in history.checkpoints:
         paths.update(_files_below(directory))
     namer = Namer(journal)

@@ -27,7 +27,7 @@ from outlast.launch.outputs.records import (
     Trained,
     version_of,
 )
-from outlast.launch.outputs.restarts.manifest import Manifests
+from outlast.launch.outputs.restarts.manifest import manifests_of
 from outlast.launch.outputs.restarts.stored_versions import on_checkpoint_stored, upload_manifests
 from outlast.launch.outputs.restore import FileRestorer, restore_logs
 from outlast.launch.outputs.saved_models import SavedModels
@@ -319,7 +319,7 @@ def checkpoint_upload(step: int, is_urgent: bool) -> Iterator[None]:
             stack.enter_context(file_lock(journal.lock_file("checkpoint"), 0.0))
             if not request_copy(journal, "checkpoint", URGENT_WAIT_S if is_urgent else CHECKPOINT_WAIT_S, is_urgent):
                 FileUploader(journal, logger.info).update_index()
-            upload_manifests(journal, Manifests(journal.run_dir))
+            upload_manifests(journal, manifests_of(journal.run_dir))
         yield
     note(Capture(training, step, is_stored=True))
     if journal:

@@ -56,10 +56,17 @@ class Namer:
 
 def path_of(location: OutputLocation, name: str) -> Path:
     """Return the local path that corresponds to an output's name. It may be anywhere."""
+    return Path(path_string_of(location, name))
+
+
+def path_string_of(location: OutputLocation, name: str) -> str:
+    """Return `path_of` as a string, for code that handles each of the program's files."""
     first, _, rest = name.partition("/")
     if first == OUTSIDE:
-        return Path("/", rest)
-    return Path(location.run_dir, "logs", rest) if first == LOGS else Path(location.cwd, name)
+        return os.path.join("/", rest)  # noqa: PTH118
+    if first == LOGS:
+        return os.path.join(location.run_dir, "logs", rest)  # noqa: PTH118
+    return os.path.join(location.cwd, name)  # noqa: PTH118
 
 
 def is_run_file(name: str) -> bool:
@@ -87,4 +94,8 @@ def upwards(path: str) -> Iterator[str]:
 
 def root_of(path: str, roots: Collection[str]) -> str | None:
     """Return the innermost of some paths or names that is equal to another one or above it, or None."""
-    return next((each for each in upwards(path) if each in roots), None) if roots else None
+    while path and roots:
+        if path in roots:
+            return path
+        path = path.rpartition("/")[0]
+    return None

@@ -1,18 +1,25 @@
 """What a start must not see, which manifests are trusted, and which versions a host keeps."""
 
 import json
+import os
+import time
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.records import Directory, FilesStored, Launch, Role, Write
+from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal
+from outlast.launch.outputs.records import Directory, FilesStored, Launch, Preparation, Role, Start, Write
+from outlast.launch.outputs.restarts import capture
 from outlast.launch.outputs.restarts.arrival import Arrival
 from outlast.launch.outputs.restarts.manifest import Entry, Kind, Manifest, ManifestId, Manifests, hash_of_start
+from outlast.launch.outputs.restarts.observer import FileObserver
 from outlast.launch.outputs.restarts.ownership import RunFiles, names_to_hide
 from outlast.launch.outputs.restarts.retention import prune_disk
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, FileStorage
+from outlast.launch.outputs.restarts.stored_versions import on_checkpoint_stored
 
 ENTRY = ["file", 1, 2, "ab", True, ""]
 
@@ -111,3 +118,69 @@ def test_a_host_keeps_the_versions_from_the_checkpoint_that_a_resume_may_use(
     prune_disk(journal, storage, manifests)
     assert storage.files_in("kept").keys() == kept
     assert [id.step for id in manifests.ids()] == steps
+
+
+def write_samples(journal: Journal, count: int) -> list[Path]:
+    """Begin to train, and write some files into a new directory."""
+    directory = Path(journal.cwd, "samples")
+    directory.mkdir()
+    journal.note(Preparation(2, 0), Start(3), Directory(str(directory), "new", is_created=True, in_training=True))
+    paths = [directory / f"{number}.txt" for number in range(count)]
+    journal.note(*(Write(str(path), in_training=True, replaces=True, is_owned=True) for path in paths))
+    for path in paths:
+        path.write_text("first")
+    settled_ns = time.time_ns() + CLOCK_TICK_NS
+    while directory.stat().st_ctime_ns <= settled_ns:  # a file from the present tick of that clock is hashed again
+        os.utime(directory)
+    return paths
+
+
+def test_an_unchanged_file_costs_a_checkpoint_only_its_status(tmp_path: Path) -> None:
+    def counting(name: str, function: Callable[..., Any], calls: Counter[str]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            calls[name] += 1
+            return function(*args, **kwargs)
+
+        return call
+
+    def calls_of_second_checkpoint(num_files: int) -> Counter[str]:
+        journal = new_journal(tmp_path / str(num_files) / "cwd", store=str(tmp_path / "store"))
+        write_samples(journal, num_files)
+        builder = capture.ManifestBuilder(journal, FileStorage(journal))
+        first = builder.build()
+        calls = Counter[str]()
+        with pytest.MonkeyPatch.context() as patch:
+            for owner, name in ((os, "lstat"), (os, "stat"), (capture, "extend_hash"), (Path, "__fspath__")):
+                patch.setattr(owner, name, counting(name, getattr(owner, name), calls))
+            assert builder.build() == first
+        return calls
+
+    # One call decides whether a file is stored, and the other whether it has changed.
+    assert calls_of_second_checkpoint(110) - calls_of_second_checkpoint(10) == {"lstat": 200}
+
+
+def test_a_checkpoint_has_the_changes_that_nobody_was_seen_to_make(tmp_path: Path) -> None:
+    journal = new_journal(tmp_path / "cwd", store=str(tmp_path / "store"))
+    changed, deleted, unchanged = write_samples(journal, 3)
+    builder = capture.ManifestBuilder(journal, FileStorage(journal))
+    first = builder.build().entries
+
+    status = changed.stat()
+    changed.write_text("other")
+    os.utime(changed, ns=(status.st_atime_ns, status.st_mtime_ns))
+    deleted.unlink()
+    unchanged.with_name("new.txt").touch()
+    second = builder.build().entries
+    assert second.keys() == {"samples", "samples/0.txt", "samples/2.txt", "samples/new.txt"}
+    assert second["samples/0.txt"].hash == hash_of_start(changed, 5) != first["samples/0.txt"].hash
+    assert second["samples/2.txt"] == first["samples/2.txt"]
+
+
+def test_a_rank_parses_a_manifest_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    journal = new_journal(tmp_path / "cwd", store=str(tmp_path / "store"))
+    observer = FileObserver(journal)
+    observer.manifests.write(ManifestId(1, 4), Manifest())
+    assert observer.manifests.all() == [Manifest()]
+    monkeypatch.delattr(Manifest, "parse")
+    on_checkpoint_stored(journal, (1, 4))
+    assert journal.read().newest_with_files == (1, 4)

@@ -1,4 +1,8 @@
-"""Builds the manifest of a checkpoint from the journal and the disk. It hashes only what has changed since the last."""
+"""Builds the manifest of a checkpoint from the journal and the disk. It reads only what has changed since the last.
+
+Native code and other programs change files unobserved, so each checkpoint still takes the status of every file.
+Training waits for that, so paths are strings here, as in `names`.
+"""
 
 import os
 import stat
@@ -14,7 +18,7 @@ from outlast.launch.outputs.discovery import discover
 from outlast.launch.outputs.disk import scan
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal
-from outlast.launch.outputs.names import LOGS, Namer, path_of, root_of
+from outlast.launch.outputs.names import LOGS, Namer, path_string_of, root_of
 from outlast.launch.outputs.places import is_restorable_file
 from outlast.launch.outputs.restarts.manifest import Entry, Kind, Manifest, extend_hash
 from outlast.launch.outputs.restarts.ownership import RunFiles
@@ -48,12 +52,12 @@ class ManifestBuilder:
         self._storage = storage
         self._inherited = Manifest()
         self._unrestored = dict[str, Entry]()
-        self._hashed = dict[Path, _Hashed]()
+        self._hashed = dict[str, _Hashed]()
 
     def inherit(self, manifest: Manifest, unrestored: Mapping[str, Entry]) -> None:
         """Continue from a manifest. The stored files that this host lacks remain the run's, until it deletes them."""
         self._inherited = manifest
-        absent = (name for name in unrestored if not os.path.lexists(path_of(self._journal, name)))
+        absent = (name for name in unrestored if not os.path.lexists(path_string_of(self._journal, name)))
         self._unrestored = {name: unrestored[name] for name in absent if unrestored[name].is_stored}
 
     def build(self) -> Manifest:
@@ -79,10 +83,10 @@ class ManifestBuilder:
         for name, place in self._storage.files_in("original").items():
             if name not in originals and not place.is_symlink():
                 is_stored = name in read and is_restorable_file(name) and not _is_private(place)
-                originals[name] = self._describe_file(Kind.FILE, place, None, is_stored)
+                originals[name] = self._describe_file(Kind.FILE, str(place), place.stat(), None, is_stored)
         in_every_start = {*map(namer.name_of, {*history.prepared, *history.preparing}), *originals}
         for name in in_every_start - entries.keys():
-            if not os.path.lexists(path_of(journal, name)):
+            if not os.path.lexists(path_string_of(journal, name)):
                 entries[name] = Entry(Kind.DELETED)
         return Manifest(entries, originals)
 
@@ -97,12 +101,12 @@ class ManifestBuilder:
         return {name for name in names - run_files if not name.startswith(f"{LOGS}/")}
 
     def _describe(self, name: str, files: RunFiles, is_stored: bool) -> Entry | None:
-        path = path_of(self._journal, name)
-        status = path.lstat()
+        path = path_string_of(self._journal, name)
+        status = os.lstat(path)
         if stat.S_ISDIR(status.st_mode):
-            return Entry(Kind.DIRECTORY, int(any(path.iterdir())), status.st_mtime_ns)
+            return Entry(Kind.DIRECTORY, int(_has_entries(path)), status.st_mtime_ns)
         if stat.S_ISLNK(status.st_mode):
-            return Entry(Kind.LINK, target=str(path.readlink())) if name in files else None
+            return Entry(Kind.LINK, target=str(Path(path).readlink())) if name in files else None
         if not stat.S_ISREG(status.st_mode):
             return None
         earlier = self._inherited.entries.get(name)
@@ -111,17 +115,20 @@ class ManifestBuilder:
             return Entry(kind, status.st_size, status.st_mtime_ns)  # each start has it, so it isn't worth its hash
         if kind in (Kind.UNORDERED, Kind.SHARED):
             return Entry(kind, status.st_size, status.st_mtime_ns, is_stored=is_stored)
-        return self._describe_file(kind, path, earlier, is_stored)
+        return self._describe_file(kind, path, status, earlier, is_stored)
 
-    def _describe_file(self, kind: Kind, path: Path, earlier: Entry | None, is_stored: bool) -> Entry:
-        status = path.stat()
-        entry = Entry(kind, status.st_size, status.st_mtime_ns, is_stored=is_stored)
+    def _describe_file(
+        self, kind: Kind, path: str, status: os.stat_result, earlier: Entry | None, is_stored: bool
+    ) -> Entry:
+        version = status.st_size, status.st_mtime_ns
         is_large = status.st_size > SMALL_BYTES
-        if is_large and earlier and earlier.hash and (earlier.num_bytes, earlier.mtime_ns) == entry[1:3]:
-            return entry._replace(hash=earlier.hash)
-        return entry._replace(hash=self._hash(path, status, may_grow=is_large and kind is Kind.LOG))
+        if is_large and earlier and earlier.hash and (earlier.num_bytes, earlier.mtime_ns) == version:
+            hash = earlier.hash
+        else:
+            hash = self._hash(path, status, may_grow=is_large and kind is Kind.LOG)
+        return Entry(kind, *version, hash, is_stored)
 
-    def _hash(self, path: Path, status: os.stat_result, may_grow: bool) -> str:
+    def _hash(self, path: str, status: os.stat_result, may_grow: bool) -> str:
         known = self._hashed.pop(path, None)
         if known and known[:3] == (status.st_ino, status.st_size, status.st_ctime_ns):
             self._hashed[path] = known
@@ -131,7 +138,7 @@ class ManifestBuilder:
         if may_grow and known and known.inode == status.st_ino and known.tail == _tail(path, known.num_bytes):
             hasher = known.hasher
             start = known.num_bytes
-        extend_hash(hasher, path, start, status.st_size)
+        extend_hash(hasher, Path(path), start, status.st_size)
         # A write in the same tick of the disk's clock would leave the time as it is.
         ctime_ns = status.st_ctime_ns if status.st_ctime_ns < time.time_ns() - CLOCK_TICK_NS else 0
         tail = _tail(path, status.st_size) if may_grow else b""
@@ -153,8 +160,13 @@ def _kind_of(name: str, files: RunFiles, earlier: Entry | None) -> Kind:
     return Kind.MODEL if name in files.models or earlier_kind is Kind.MODEL else Kind.FILE
 
 
-def _tail(path: Path, num_bytes: int) -> bytes:
-    with path.open("rb") as file:
+def _has_entries(directory: str) -> bool:
+    with os.scandir(directory) as entries:  # `Path.iterdir` would read all of them
+        return any(entries)
+
+
+def _tail(path: str, num_bytes: int) -> bytes:
+    with Path(path).open("rb") as file:
         file.seek(max(0, num_bytes - _TAIL_BYTES))
         return file.read(min(num_bytes, _TAIL_BYTES))
 

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -212,3 +213,7 @@ class Manifests:
     def checkpoint_steps(self, training: int) -> list[int]:
         """Return the steps of a training's checkpoints on this disk."""
         return checkpoint_files.checkpoint_steps(training_location(self._run_dir, training))
+
+
+manifests_of = cache(Manifests)
+"""Returns the object that a rank's threads share for a run directory, so that only one of them parses a manifest."""

@@ -16,7 +16,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.launch.outputs.journal import Journal, note
 from outlast.launch.outputs.names import Namer, parent_of, root_of
 from outlast.launch.outputs.records import FileVersion, Finding, Rename, Role, version_of
-from outlast.launch.outputs.restarts.manifest import Manifests
+from outlast.launch.outputs.restarts.manifest import manifests_of
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, Area, FileStorage, is_directory
 from outlast.utils.files.open_files import files_open_for_writing
 from outlast.utils.files.own_writes import own_writes
@@ -49,7 +49,7 @@ class FileObserver:
         self._history = journal.read()
         """The journal as of the last time that a path was unknown."""
         self.storage = FileStorage(journal, lambda: journal.read().created_dirs)
-        self.manifests = Manifests(journal.run_dir)
+        self.manifests = manifests_of(journal.run_dir)
         self._pid = self.rank_pid or os.getpid()
         self._started_ns = time.time_ns()
         self._read = set[str]()

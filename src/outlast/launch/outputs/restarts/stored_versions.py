@@ -21,7 +21,16 @@ from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import path_of
 from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import FilesStored, Point, Role
-from outlast.launch.outputs.restarts.manifest import MAX_BYTES, Entry, Kind, Manifest, ManifestId, Manifests, parse_ids
+from outlast.launch.outputs.restarts.manifest import (
+    MAX_BYTES,
+    Entry,
+    Kind,
+    Manifest,
+    ManifestId,
+    Manifests,
+    manifests_of,
+    parse_ids,
+)
 from outlast.launch.outputs.restarts.retention import hashes_in, live_manifests, prune_disk
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, FileStorage
 
@@ -115,7 +124,7 @@ def unstored_files(journal: Journal, manifest: Manifest) -> list[str]:
 
 def on_checkpoint_stored(journal: Journal, point: Point) -> None:
     """Remove what only earlier checkpoints need, if the store has a new one's files. The driver's errors propagate."""
-    manifests = Manifests(journal.run_dir)
+    manifests = manifests_of(journal.run_dir)
     current = [manifest for id in manifests.ids() if id[:2] == point and (manifest := manifests.read(id))]
     if not manifests.ids() or (current and unstored_files(journal, current[-1])):
         return
