@@ -140,8 +140,10 @@ class _Diversion:
         yield from ((module, "open", self._open) for module in (builtins, io))
         yield os, "open", self._open_descriptor
         yield os, "mkdir", self._make_directory
-        yield from ((os, name, self._read) for name in ("stat", "lstat", "listxattr") if hasattr(os, name))
-        yield from ((os, name, self._modify) for name in ("truncate", "chmod", "utime"))
+        yield from ((os, name, self._read) for name in ("stat", "lstat", "listxattr", "getxattr") if hasattr(os, name))
+        yield from (
+            (os, name, self._modify) for name in ("truncate", "chmod", "utime", "setxattr") if hasattr(os, name)
+        )
         yield from ((os, name, self._move) for name in ("rename", "replace"))
         yield from ((os, name, self._remove) for name in ("remove", "unlink", "rmdir"))
         yield from ((os, name, self._link) for name in ("link", "symlink"))
@@ -225,8 +227,8 @@ class _Diversion:
             self._updated_in_place.add(os.fstat(descriptor).st_ino)
         return descriptor
 
-    def _read(self, original: Callable[..., Any], path: Any = None, **kwargs: Any) -> Any:
-        return original(self._readable(path) if kwargs.get("dir_fd") is None else path, **kwargs)
+    def _read(self, original: Callable[..., Any], path: Any = None, *args: Any, **kwargs: Any) -> Any:
+        return original(self._readable(path) if kwargs.get("dir_fd") is None else path, *args, **kwargs)
 
     def _modify(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
         copy = self._copy_of(path)

@@ -26,7 +26,7 @@ from outlast.utils.import_hooks import when_imported
 from outlast.utils.processes.start_methods import fork_by_default
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
-_CHANGES_CONTENTS = ("os.truncate", "os.chmod", "os.utime", "sqlite3.connect")
+_CHANGES_CONTENTS = ("os.truncate", "os.chmod", "os.utime", "os.setxattr", "sqlite3.connect")
 _ENTERS = ("os.mkdir", "os.chdir", "os.rmdir", "shutil.rmtree")
 _CHANGES_ENTRIES = {"os.remove": slice(1), "os.rename": slice(2), "os.link": slice(1, 2), "os.symlink": slice(1, 2)}
 """Audit events -> their arguments that name a directory entry."""
@@ -35,10 +35,11 @@ _DIVERTED: dict[str, dict[str, dict[str, str]]] = {
     "io": {"open": {"file": "r", "mode": ""}},
     "os": {
         "open": {"path": "r", "flags": ""},
-        **{name: {"path": "a"} for name in ("mkdir", "chmod", "utime")},
+        **{name: {"path": "a"} for name in ("mkdir", "chmod", "utime", "setxattr")},
         **{name: {"src": "r", "dst": "a"} for name in ("rename", "replace", "link")},
         "symlink": {"src": "", "dst": "a"},
-        **{name: {"path": "r"} for name in ("stat", "lstat", "access", "listdir", "scandir", "listxattr", "chdir")},
+        **{name: {"path": "r"} for name in ("stat", "lstat", "access", "listdir", "scandir", "chdir")},
+        **{name: {"path": "r"} for name in ("listxattr", "getxattr")},
         **{name: {"path": "r"} for name in ("remove", "unlink", "rmdir")},  # only the view's own can be removed
     },
     "shutil": {"rmtree": {"path": "r"}},

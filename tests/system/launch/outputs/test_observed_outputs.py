@@ -129,6 +129,20 @@ def test_private_files_stay_out_after_a_restart(host: Host) -> None:
     assert {name for names in listed(host).values() for name in names} == {"out/key", "out/later", "out/secrets/token"}
 
 
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs `Path.copy`")
+def test_pathlibs_copy_of_a_model_is_stored_although_it_is_private(host: Host) -> None:
+    code = """
+        os.makedirs("out")
+        start()
+        save_model("out/model")
+        shell("chmod 600 out/model")  # as safetensors does
+        Path("out/model").copy("best", preserve_metadata=True)
+        Path("out").copy("tree", preserve_metadata=True)
+    """
+    run(host, code)
+    assert finish(host) == {"out/model", "best", "tree/model"}
+
+
 def test_a_host_without_the_first_rank_stores_its_files_but_doesnt_finish_the_run(host: Host) -> None:
     copier = OutputCopier(host.journal, print)
     run(host, 'file = open("losses", "w"); start(rank=1); file.write("1"); file.close(); shell("touch a.onnx")')

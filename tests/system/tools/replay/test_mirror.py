@@ -1,5 +1,6 @@
 """In the mirror, a program sees what it would see in its own directory, and changes nothing there."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -81,6 +82,20 @@ print(out.exists())
 """
     done = run_in_mirror(project, code)
     assert done.stdout == "['best.pt', 'last', 'lock'] new\nFalse\n", done.stderr
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs `Path.copy`")
+def test_pathlibs_copies_to_absolute_paths_are_diverted_with_their_attributes(project):
+    os.setxattr(project / "log.txt", "user.origin", b"hub")
+    code = """
+import os
+new = (project / "log.txt").copy(project / "new.txt", preserve_metadata=True).move_into(project / "out")
+best = new.copy(project / "out/best.pt", preserve_metadata=True)
+print(best.read_text(), os.getxattr(best, "user.origin"))
+"""
+    done = run_in_mirror(project, code)
+    assert done.stdout == "log.txt b'hub'\n", done.stderr
+    assert "user.origin" not in os.listxattr(project / "out/best.pt")
 
 
 def test_absolute_writes_are_diverted_or_rejected(project):

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import sys
 import tempfile
 from os import remove
 from pathlib import Path
@@ -52,6 +53,16 @@ WRITES = [
     lambda: os.truncate("best.pt", 0),
     lambda: os.close(os.open("best.pt", os.O_WRONLY | os.O_TRUNC)),
 ]
+if sys.version_info >= (3, 14):
+    from compression import zstd
+
+    WRITES += [
+        lambda: Path("best.pt").copy_into("best", preserve_metadata=True),
+        lambda: Path("best").copy(f"tree{len(os.listdir())}").move_into("best"),
+        lambda: Path("best.pt").move_into("best"),
+        lambda: Path("best.pt").copy("new.pt").move("best/model").write_text("new"),
+        lambda: zstd.open("best.pt", "w").close(),
+    ]
 
 
 @pytest.fixture(autouse=True)
@@ -74,6 +85,15 @@ def test_no_file_changes(write):
     assert contents() == before
     write()
     assert contents() != before
+
+
+def test_a_copy_has_its_own_extended_attributes():
+    os.setxattr("best.pt", "user.origin", b"hub")
+    with diverting_writes(Path("run")):
+        shutil.copy2("best.pt", "new.pt")
+        shutil.copy2("new.pt", "best/model")
+        assert os.getxattr("best/model", "user.origin") == b"hub"
+    assert "user.origin" not in os.listxattr("best/model")
 
 
 def test_a_change_that_cannot_be_diverted_is_rejected():

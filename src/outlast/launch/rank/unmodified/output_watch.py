@@ -30,6 +30,8 @@ _EVENTS |= {"tempfile.mkstemp", "tempfile.mkdtemp", "shutil.copyfile", "outlast.
 
 _kinds = dict[str, WriteKind]()
 """The kind of each file that holds tensors, which it keeps if it is renamed."""
+_copied_kinds = dict[str, WriteKind]()
+"""The target of each copy that has begun -> the kind of its source, until the target is opened."""
 _unique = set[str]()
 """The paths that `tempfile` has chosen among the program's own files, as for an atomic write."""
 _noted_caches = set[str]()
@@ -73,6 +75,8 @@ def _on_lightning_checkpoint(callback: Any, trainer: Any, filepath: str) -> None
 
 
 _CALLS: dict[str, Callable[..., object]] = {
+    # `Path.copy` has no audit event. `Path.move` calls it too, between file systems.
+    "pathlib:Path._copy_from_file": lambda target, source, *_, **__: sys.audit("shutil.copyfile", source, target),
     "torch:save": _on_torch_save,
     "torch.jit:RecursiveScriptModule.save": lambda module, f, **_: _note_save(f, "model"),
     "safetensors.torch:serialize_file": lambda data, filename, *_, **__: _note_save(filename, "model"),
@@ -141,9 +145,10 @@ def _install_hooks(journal: Journal) -> None:
             if launch_context.has_begun and event in ("open", "os.rename"):
                 note(Directory(cache, "cache"))
         elif event == "shutil.copyfile":
-            _observer().on_processing(_absolute(args[0]))
-            if (kind := _kind_of(journal, _absolute(args[0]))) != "file":
-                _note_truncation(path, kind)
+            # The target is kept only when it is opened, because the copy may yet fail or be diverted.
+            source = _absolute(args[0])
+            _observer().on_processing(source)
+            _copied_kinds[_target(path)] = _kind_of(journal, source)
         elif event in ("os.rename", "os.link"):
             source = _absolute(args[0])
             deletes = event == "os.rename" and not _temporary.root_of(source)
@@ -218,7 +223,7 @@ def _record_open(path: str, flags: int) -> None:
     kind = "log" if flags & os.O_APPEND else "file"
     exists = os.path.lexists(path)
     if flags & os.O_TRUNC and not flags & os.O_EXCL:
-        _note_truncation(path, kind)
+        _note_truncation(path, _copied_kinds.pop(path, kind))
         return
     if kind == "log":
         _observer().on_append(path)

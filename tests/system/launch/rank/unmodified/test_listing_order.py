@@ -42,6 +42,8 @@ def list_in_all_ways():
         relative(Path(DATA, "train").iterdir()),
         relative(Path(DATA).glob("[tv]*/*")),
         [files for _, _, files in os.walk(f"{DATA}/train")],
+        [files for _, _, files in Path(DATA, "train").walk()],
+        relative(Path(DATA, "train").rglob("*.txt")),
     ]
 
 class Samples(torch.utils.data.Dataset):
