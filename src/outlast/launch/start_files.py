@@ -67,7 +67,7 @@ class StartFiles:
             return
         for sibling in siblings:
             adopt_journal(journal, sibling)
-        repeat_renames(journal)  # a killed launcher may have left the user's files at the run's paths
+        repeat_renames(journal, self._storage)  # a killed launcher may have left the user's files at the run's paths
         if run_id:
             read_if_usable(journal.store, lambda: fetch_newest_manifests(journal, self._manifests))
         # First, because a recovery takes whatever is in its way for the work of the killed start.
@@ -123,7 +123,7 @@ class StartFiles:
             names += [name for name in self._foreign if name not in files]
             hidden = self._hide(names)
             if hides_caches or has_reused_names:
-                reverse_renames(journal, lambda path: self._hide([Namer(journal).name_of(path)]))
+                reverse_renames(journal, self._storage)
             self._show_originals()
             if hidden and has_trained:
                 self._log(f"until the script is back at its checkpoint, {self._storage.aside} has {join_some(hidden)}")

@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+import sys
 import tempfile
 from pathlib import Path
 
@@ -199,3 +200,82 @@ def test_a_private_file_stays_on_its_host_although_a_restart_has_restored_it(tmp
     scenario.kill_at(7)
     assert scenario.finish() == scenario.run_plainly()
     assert not [path for path in scenario.store.rglob("*") if path.is_file() and b"NotARealKey" in path.read_bytes()]
+
+
+def test_a_result_that_the_store_lacks_is_uploaded_after_the_working_directory_has_moved(tmp_path: Path) -> None:
+    body = """
+        if step == 2:
+            os.mkdir("out")
+            Path("out/score.txt").write_text("2")
+    """
+    scenario = Scenario(tmp_path, loop(body=body), has_store=True)
+    scenario.interrupt_at(7, stored_step=4)
+    (scenario.store / "outputs/out/score.txt").unlink()
+    scenario.disk = scenario.disk.rename(tmp_path / "moved")
+    scenario.finish()
+    assert scenario.download() == {"out/score.txt": "2"}
+
+
+def test_a_log_is_not_taken_for_a_shared_one_if_the_directory_moves_while_it_is_aside(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, loop("Path('log.txt').write_text('header')", "append('log.txt', step)"))
+    scenario.interrupt_at(7)
+    scenario.interrupt_at("top")
+    scenario.disk = scenario.disk.rename(tmp_path / "moved")
+    assert scenario.finish() == scenario.run_plainly()
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        "shutil.rmtree('out.bak', ignore_errors=True); os.rename('out', 'out.bak'); os.mkdir('out')",
+        "assert not os.path.exists('old'); os.mkdir('old'); os.rename('out', 'old/out'); os.mkdir('out')",
+    ],
+    ids=["in place of an older one", "in a new directory"],
+)
+def test_a_backup_of_the_users_directory_is_made_once(tmp_path: Path, before: str) -> None:
+    inputs = {"out/log.txt": "the user's", "out.bak/log.txt": "older"}
+    scenario = Scenario(tmp_path, loop(before, "append('out/log.txt', step)"), inputs)
+    scenario.kill_at(7)
+    assert scenario.finish() == scenario.run_plainly()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs `Path.copy` and `compression.zstd`")
+def test_the_copies_and_moves_of_pathlib_are_undone(tmp_path: Path) -> None:
+    before = """
+        from compression import zstd
+        for name in ("out", "done"):
+            os.mkdir(name)
+    """
+    body = """
+        seen = [path for path in Path("out").iterdir() if path.info.is_file() and path.suffix == ".txt"]
+        append("log.txt", sorted((path.name, path.read_text()[:15]) for path in seen))
+        append("log.txt", sorted(map(str, Path("done").rglob("*"))))
+        Path("new.txt").write_text(large(step))
+        Path("new.txt").copy("out/copy.txt", preserve_metadata=True)
+        shutil.copyfile("new.txt", "out/shutil.txt")
+        Path("new.txt").move_into("out")
+        with zstd.open("rows.zst", "at") as file:
+            print(step, file=file)
+        if step in (3, 6):
+            Path("out").copy(f"tree{step}").move_into("done")
+            Path(f"inbox/{step}.txt").move_into("out").copy_into("done")
+        if step == 6:
+            Path("done/tree3").move("done/renamed")
+    """
+    scenario = Scenario(tmp_path, loop(before, body), {"inbox/3.txt": "three", "inbox/6.txt": "six"})
+    scenario.kill_at(7)
+    scenario.assert_equal(scenario.finish(), scenario.run_plainly())
+
+
+def test_a_copy_that_fails_leaves_a_large_model_as_it_is(tmp_path: Path) -> None:
+    body = """
+        if step == 2:
+            torch.save({"weight": torch.zeros(1 << 19)}, "best.pt")
+        if step == 6:
+            try:
+                shutil.copyfile("best.pt", "best.pt")
+            except shutil.SameFileError:
+                append("log.txt", os.path.getsize("best.pt"))
+    """
+    num_bytes = Scenario(tmp_path, loop(body=body)).finish()["log.txt"]
+    assert int(num_bytes) > 2 << 20

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -11,15 +12,17 @@ from typing import Any
 import pytest
 
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal
-from outlast.launch.outputs.records import Directory, FilesStored, Launch, Preparation, Role, Start, Write
+from outlast.launch.outputs.records import Directory, FilesStored, Launch, Preparation, Rename, Role, Start, Write
 from outlast.launch.outputs.restarts import capture
 from outlast.launch.outputs.restarts.arrival import Arrival
+from outlast.launch.outputs.restarts.cache_choice import CacheChoice
 from outlast.launch.outputs.restarts.manifest import Entry, Kind, Manifest, ManifestId, Manifests, hash_of_start
 from outlast.launch.outputs.restarts.observer import FileObserver
 from outlast.launch.outputs.restarts.ownership import RunFiles, names_to_hide
 from outlast.launch.outputs.restarts.retention import prune_disk
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, FileStorage
 from outlast.launch.outputs.restarts.stored_versions import on_checkpoint_stored
+from outlast.launch.start_files import StartFiles
 
 ENTRY = ["file", 1, 2, "ab", True, ""]
 
@@ -184,3 +187,82 @@ def test_a_rank_parses_a_manifest_once(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.delattr(Manifest, "parse")
     on_checkpoint_stored(journal, (1, 4))
     assert journal.read().newest_with_files == (1, 4)
+
+
+def rename_users_file(journal: Journal, source: str, target: str) -> None:
+    """Rename a file as the code before training does."""
+    path = Path(journal.cwd, source)
+    journal.note(Rename(str(path), f"{journal.cwd}/{target}", path.stat().st_ino))
+    path.replace(Path(journal.cwd, target))
+
+
+def write_result(journal: Journal, name: str) -> None:
+    path = Path(journal.cwd, name)
+    journal.note(Write(str(path), in_training=True, replaces=True, is_owned=True))
+    path.write_text("result")
+
+
+def contents(cwd: Path) -> dict[str, str]:
+    files = (path for path in cwd.rglob("*") if path.is_file() and not path.is_relative_to(cwd / "run"))
+    return {str(path.relative_to(cwd)): path.read_text() for path in files}
+
+
+def test_a_start_that_fails_before_its_rename_keeps_the_users_file_although_the_target_exists(tmp_path: Path) -> None:
+    journal = new_journal(tmp_path)
+    (tmp_path / "model").write_text("the user's")
+    (tmp_path / "model.bak").write_text("older")
+    FileStorage(journal).copy(tmp_path / "model.bak", "original", "model.bak")  # the script has read it
+    rename_users_file(journal, "model", "model.bak")
+    write_result(journal, "model")
+
+    files = StartFiles(journal, print)
+    files.before_start()
+    assert contents(tmp_path) == {"model": "the user's", "model.bak": "older"}
+    files.close(is_finished=False)
+    assert contents(tmp_path) == {"model": "result", "model.bak": "the user's"}
+
+
+def test_a_rename_in_a_directory_that_is_renamed_next_is_reversed(tmp_path: Path) -> None:
+    journal = new_journal(tmp_path)
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out/log").write_text("the user's")
+    rename_users_file(journal, "out/log", "out/log.old")
+    rename_users_file(journal, "out", "backup")
+    write_result(journal, "out")
+
+    files = StartFiles(journal, print)
+    files.before_start()
+    assert contents(tmp_path) == {"out/log": "the user's"}
+    files.close(is_finished=False)
+    assert contents(tmp_path) == {"out": "result", "backup/log.old": "the user's"}
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True], ids=["after a launch", "during a start"])
+def test_a_rename_is_reversed_in_a_copy_of_the_working_directory(tmp_path: Path, is_interrupted: bool) -> None:
+    journal = new_journal(tmp_path / "first")
+    journal.file.unlink()
+    journal.note_launch()
+    (tmp_path / "first/model").write_text("the user's")
+    rename_users_file(journal, "model", "model.bak")
+    write_result(journal, "model")
+    if is_interrupted:
+        StartFiles(journal, print).before_start()
+
+    cwd = shutil.copytree(tmp_path / "first", tmp_path / "second")
+    journal = Journal("", str(cwd / "run"), str(cwd))
+    journal.note_launch()
+    files = StartFiles(journal, print)
+    files.open()
+    files.before_start()
+    assert contents(cwd) == {"model": "the user's"}
+    files.close(is_finished=False)
+    assert contents(cwd) == {"model": "result", "model.bak": "the user's"}
+
+
+@pytest.mark.parametrize("hides_caches", [False, True])
+def test_a_restart_that_fails_is_repeated_once_with_the_opposite_choice_of_caches(hides_caches: bool) -> None:
+    choice = CacheChoice()
+    choice.on_start(hides_caches, has_trained=True, has_alternative=True)
+    assert choice.retry() and choice.hides_next != hides_caches
+    choice.on_start(choice.hides_next, has_trained=True, has_alternative=True)
+    assert not choice.retry()

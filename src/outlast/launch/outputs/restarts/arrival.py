@@ -139,7 +139,7 @@ class Arrival:
                 self._journal.note(Role(str(path), "shared"))  # nothing on this disk says who has added the rest
             elif is_longer:
                 self._cut(name, entry, path)
-            elif name not in self._files:
+            elif name not in self._files or self._is_from_other_journal(path, entry):
                 self._adopt(path, entry)
             return True
         if (kept := self._storage.find("kept", entry.hash)) and entry.begins(kept):
@@ -209,6 +209,12 @@ class Arrival:
             records.append(Finding(str(path), "adopted", version_of(path)))
         self._journal.note(*records)
 
+    def _is_from_other_journal(self, path: Path, entry: Entry) -> bool:
+        """Return whether a result belongs in the store, but only an earlier journal has seen it being written."""
+        history = self._history
+        is_known = str(path) in history.written_in_training or str(path) in history.adopted
+        return entry.is_stored and entry.kind in (Kind.FILE, Kind.MODEL) and not is_known
+
     def _is_open(self, path: Path) -> bool:
         return not path.is_symlink() and file_id(path) in self._open_files
 
@@ -237,7 +243,7 @@ def put_back(journal: Journal, storage: FileStorage, areas: Sequence[Area] = ("a
     names = {name for area in areas for name in storage.files_in(area)} & history.transfers.keys()
     open_files = files_with_writers()
     if not storage.arrival_marker.exists():
-        repeat_renames(journal)
+        repeat_renames(journal, storage)
         _join_shared_logs(journal, storage, history)
     for area in areas:
         storage.put_back(area, open_files)

@@ -16,6 +16,7 @@ from outlast.launch.outputs.records import Directory, Finding, Finished, Record,
 from outlast.launch.outputs.restarts.arrival import rename_foreign
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
 from outlast.launch.outputs.restarts.ownership import RunFiles, is_file, is_prepared
+from outlast.launch.outputs.restarts.renames import with_inode_of_copy
 from outlast.launch.outputs.restarts.storage import FileStorage, is_directory
 from outlast.utils.messages.formatting import join_some
 
@@ -44,14 +45,22 @@ def adopt_journal(journal: Journal, neighbor: Neighbor) -> None:
             records.append(Role(here(path), "result"))
             if path in other.logs or path in other.tensor_files:
                 records.append(Write(here(path), "log" if path in other.logs else "tensors"))
+            if path in other.preparing:  # what is at that path is an interrupted start's, and not another job's
+                records.append(Write(here(path), in_training=False))
     records += [Role(path, "consulted") for path in {*map(here, other.consulted)} - known.consulted]
     records += [Role(path, "unordered") for path in {*map(here, other.unordered)} - known.unordered]
     records += [Role(path, "shared") for path in {*map(here, other.shared)} - known.shared]
     records += [Role(path, "consumed") for path in {*map(here, other.consumed)} - known.consumed]
     records += [Role(path, "original") for path in {*map(here, other.originals)} - known.originals]
-    for inode, rename in other.renames.items():
-        if inode not in known.renames:
-            records.append(replace(rename, source=here(rename.source), target=here(rename.target)))
+    created = other.owned | other.created_dirs
+    known_sources = {rename.source for rename in known.renames.values()}
+    for rename in other.renames.values():
+        moved = replace(rename, source=here(rename.source), target=here(rename.target))
+        if moved.source in known_sources:
+            continue
+        if rename.target not in created:  # otherwise the program may have replaced the user's file
+            moved = with_inode_of_copy(moved, is_source_reused=rename.source in created)
+        records.append(moved)
     if other.has_finished:
         records.append(Finished())
     journal.note(*records)

@@ -5,13 +5,15 @@ replace the backup with it. Each file is recognized by its inode, so a kill may 
 """
 
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
+from outlast.launch.outputs.names import Namer
+from outlast.launch.outputs.records import Rename
+from outlast.launch.outputs.restarts.storage import Area, FileStorage
 
 
 def reuses_names(history: History) -> bool:
@@ -19,23 +21,41 @@ def reuses_names(history: History) -> bool:
     return any(_inode_of(each.source) not in (None, each.inode) for each in history.renames.values())
 
 
-def reverse_renames(journal: Journal, hide: Callable[[str], object]) -> None:
-    """Give the user's files their first paths. `hide` moves away what the program has put at one."""
-    renames = [each for each in journal.read().renames.values() if _inode_of(each.target) == each.inode]
-    journal.note(*(replace(each, is_reversed=True) for each in renames))
-    for rename in reversed(renames):
-        if os.path.lexists(rename.source):
-            hide(rename.source)
-        _move(rename.target, rename.source)
+def reverse_renames(journal: Journal, storage: FileStorage) -> None:
+    """Give the user's files their first paths. What the program has put at one goes aside."""
+    for rename in reversed(journal.read().renames.values()):
+        if _inode_of(rename.target) == rename.inode:
+            journal.note(replace(rename, is_reversed=True))
+            _move(journal, storage, rename.target, rename.source, "aside")
 
 
-def repeat_renames(journal: Journal) -> None:
-    """Make the reversed renames that the current start hasn't made again."""
+def repeat_renames(journal: Journal, storage: FileStorage) -> None:
+    """Make the reversed renames that the current start hasn't made again. What it has at a target is undone."""
     for rename in journal.read().renames.values():
         if rename.is_reversed:
             if _inode_of(rename.source) == rename.inode:
-                _move(rename.source, rename.target)
+                _move(journal, storage, rename.source, rename.target, "undone")
             journal.note(replace(rename, is_reversed=False))
+
+
+def with_inode_of_copy(rename: Rename, is_source_reused: bool) -> Rename:
+    """Return a rename with the inode that its file has in a copy of the working directory.
+
+    A move to another file system is such a copy.
+
+    Args:
+        rename: Has the paths in that copy.
+        is_source_reused: Whether the program has created something at the first of them.
+    """
+    source = _inode_of(rename.source)
+    target = _inode_of(rename.target)
+    if rename.inode in (source, target):
+        return rename
+    if rename.is_reversed and source and not target:
+        return replace(rename, inode=source)
+    if not rename.is_reversed and target and (is_source_reused or not source):  # otherwise the rename has failed
+        return replace(rename, inode=target)
+    return rename
 
 
 def _inode_of(path: str) -> int | None:
@@ -44,9 +64,10 @@ def _inode_of(path: str) -> int | None:
     return None
 
 
-def _move(source: str, target: str) -> None:
-    """Rename a file, unless that would replace another."""
+def _move(journal: Journal, storage: FileStorage, source: str, target: str, area: Area) -> None:
+    """Rename a file. Another one that is in the way goes to an area."""
     with suppress(OSError):
-        if not os.path.lexists(target):
-            Path(target).parent.mkdir(parents=True, exist_ok=True)
-            Path(source).rename(target)
+        if os.path.lexists(target):
+            storage.move(Path(target), area, Namer(journal).name_of(target))
+        Path(target).parent.mkdir(parents=True, exist_ok=True)
+        Path(source).rename(target)
