@@ -17,7 +17,7 @@ from outlast.launch.outputs.restarts.cache_choice import CacheChoice
 from outlast.launch.outputs.restarts.earlier_launches import adopt_journal, adopt_manifests, disown_replaced
 from outlast.launch.outputs.restarts.manifest import Manifests
 from outlast.launch.outputs.restarts.ownership import RunFiles, has_unknown_files, names_to_hide, note_shared_logs
-from outlast.launch.outputs.restarts.renames import repeat_renames, reuses_names, reverse_renames
+from outlast.launch.outputs.restarts.renames import backup_directories, repeat_renames, reuses_names, reverse_renames
 from outlast.launch.outputs.restarts.retention import prune_disk
 from outlast.launch.outputs.restarts.storage import FileStorage, copy_out, move_file
 from outlast.launch.outputs.restarts.stored_versions import fetch_newest_manifests, fetch_originals
@@ -118,12 +118,15 @@ class StartFiles:
             self._caches.on_start(hides_caches, has_trained, has_alternative=may_hide_caches and has_choice)
             self._num_starts = len(history.starts)
 
-            has_reused_names = reuses_names(history)
+            reverses_renames = hides_caches or reuses_names(history)
             self._storage.begin_return()
             names += [name for name in self._foreign if name not in files]
-            hidden = self._hide(names)
-            if hides_caches or has_reused_names:
+            # A directory into which the program has moved a user's file is hidden only once that file has left it.
+            backup_dirs = backup_directories(journal, history)
+            hidden = self._hide([name for name in names if name not in backup_dirs])
+            if reverses_renames:
                 reverse_renames(journal, self._storage)
+            hidden += self._hide([name for name in names if name in backup_dirs])
             self._show_originals()
             if hidden and has_trained:
                 self._log(f"until the script is back at its checkpoint, {self._storage.aside} has {join_some(hidden)}")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.names import Namer
+from outlast.launch.outputs.names import Namer, parent_of, upwards
 from outlast.launch.outputs.records import Rename
 from outlast.launch.outputs.restarts.storage import Area, FileStorage
 
@@ -19,6 +19,15 @@ from outlast.launch.outputs.restarts.storage import Area, FileStorage
 def reuses_names(history: History) -> bool:
     """Return whether the program has put something else at a path from which it has moved a user's file."""
     return any(_inode_of(each.source) not in (None, each.inode) for each in history.renames.values())
+
+
+def backup_directories(journal: Journal, history: History) -> set[str]:
+    """Return the names of the directories above the renamed files, except for those that a reversal fills again."""
+    namer = Namer(journal)
+    targets = (namer.name_of(rename.target) for rename in history.renames.values())
+    sources = (namer.name_of(rename.source) for rename in history.renames.values())
+    above_targets = {above for name in targets for above in upwards(parent_of(name))}
+    return above_targets - {above for name in sources for above in upwards(name)}
 
 
 def reverse_renames(journal: Journal, storage: FileStorage) -> None:
