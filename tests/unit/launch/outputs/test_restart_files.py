@@ -141,7 +141,8 @@ def write_samples(journal: Journal, count: int) -> list[Path]:
 def test_an_unchanged_file_costs_a_checkpoint_only_its_status(tmp_path: Path) -> None:
     def counting(name: str, function: Callable[..., Any], calls: Counter[str]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
-            calls[name] += 1
+            if str(tmp_path) in str(args):  # another test's thread or finalizer may call these functions too
+                calls[name] += 1
             return function(*args, **kwargs)
 
         return call
