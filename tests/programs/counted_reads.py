@@ -113,6 +113,7 @@ def train_lightning(model, loader):
     survive(trainer).fit(Module(), loader)
 
 
-torch.manual_seed(0)
-train = {"loop": train_loop, "lightning": train_lightning}.get(args.front_end, train_transformers)
-train(Tagger(), DataLoader(Sequences(), shuffle=True, num_workers=args.workers))
+if __name__ == "__main__":
+    torch.manual_seed(0)
+    train = {"loop": train_loop, "lightning": train_lightning}.get(args.front_end, train_transformers)
+    train(Tagger(), DataLoader(Sequences(), shuffle=True, num_workers=args.workers))

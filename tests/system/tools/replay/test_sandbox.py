@@ -17,7 +17,7 @@ assert sandbox.isolate_network() and sandbox.restrict_writes(["own"])
 for command in "echo x > model", "rm model", "mv model own", "ln model own", "mkdir new", "touch new":
     assert os.system(command), command
 assert not os.system("cp model own; mkdir own/a; ln own/model own/a && echo x > /dev/null")
-multiprocessing.Lock()
+multiprocessing.get_context("fork").Lock()  # the default in a replay
 assert socket.socket().connect_ex(("127.0.0.1", int(sys.argv[1])))
 with socket.create_server(("127.0.0.1", 0)) as peer:
     socket.create_connection(peer.getsockname())
