@@ -1,5 +1,6 @@
 """How stored values name their types: scalars, types that are stored as text, and classes."""
 
+import builtins
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from datetime import date, datetime, time
@@ -13,6 +14,9 @@ from outlast.errors import DataError
 
 SCALARS = frozenset({type(None), bool, int, float, str})
 """The types that JSON keeps."""
+FROZEN_DICTS: tuple[Any, ...] = (vars(builtins)["frozendict"],) if sys.version_info >= (3, 15) else ()
+"""`frozendict`, if this Python has it. It is no subclass of `dict`."""
+DICTS: tuple[type[dict[Any, Any]], ...] = (dict, *FROZEN_DICTS)
 _PARSERS: dict[type, Callable[[str], Any]] = {
     date: date.fromisoformat,
     datetime: datetime.fromisoformat,

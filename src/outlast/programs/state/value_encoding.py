@@ -21,12 +21,12 @@ from torch import Tensor
 
 from outlast.core.gradients.numerics.tensor_hash import dtype_named, tensor_bytes, tensor_from_bytes
 from outlast.core.parallel.devices import decode_device, encode_device
-from outlast.utils.stored_types import SCALARS, TEXT_PARSERS, TEXT_TYPES, find_class
+from outlast.utils.stored_types import DICTS, SCALARS, TEXT_PARSERS, TEXT_TYPES, find_class
 from outlast.utils.user_sources import is_user_module
 
 MAX_INLINE_ELEMENTS = 256
 _COLLECTIONS: dict[str, Any] = {
-    kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size, dict, OrderedDict, Counter)
+    kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size, *DICTS, OrderedDict, Counter)
 }
 FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float)}
 _PARSERS = {"path": PosixPath, "complex": complex, "dtype": dtype_named, **TEXT_PARSERS}
@@ -99,7 +99,7 @@ class Encoder:
 def split(value: Any, items: Any) -> tuple[list[Any], Iterable[Any]]:
     """Return the description of a composite value's type, and its parts. Those of a collection come from `items`."""
     kind = type(value)
-    parts = (part for item in items.items() for part in item) if issubclass(kind, dict) else items
+    parts = (part for item in items.items() for part in item) if issubclass(kind, DICTS) else items
     if _COLLECTIONS.get(kind.__name__) is kind:
         return [kind.__name__], parts
     if kind is deque:
@@ -229,4 +229,4 @@ def assemble(head: Sequence[Any], items: list[Any]) -> Any:
             return value
         case _:
             kind = _COLLECTIONS[head[0]]
-            return kind(dict(pairs) if issubclass(kind, dict) else items)
+            return kind(dict(pairs) if issubclass(kind, DICTS) else items)

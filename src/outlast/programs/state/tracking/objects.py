@@ -31,7 +31,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.core.gradients.numerics.rng import GENERATORS, load_generator_states
 from outlast.utils.module_wrappers import unwrap
-from outlast.utils.stored_types import SCALARS, TEXT_TYPES
+from outlast.utils.stored_types import DICTS, SCALARS, TEXT_TYPES
 from outlast.utils.user_sources import is_user_module
 
 
@@ -178,7 +178,8 @@ class Scope:
         """Return the items of a dictionary, the variables of a frame, or the attributes of an object."""
         cls = type(value)
         if kind is Kind.DICT:
-            return dict((OrderedDict if issubclass(cls, OrderedDict) else dict).items(value))
+            base: Any = next(base for base in (OrderedDict, *DICTS) if issubclass(cls, base))
+            return dict(base.items(value))
         if kind is Kind.VARIABLES or issubclass(cls, type):
             return _variables(value, is_class=kind is Kind.OBJECT)
         if (memory := c_memory(value)) is not None:
@@ -266,7 +267,7 @@ def kind_of_class(cls: type) -> Kind | None:
         Kind.GENERATOR: GENERATORS,
         Kind.SEQUENCE: (list, tuple, deque),
         Kind.SET: set,
-        Kind.DICT: dict,
+        Kind.DICT: DICTS,
         Kind.OBJECT: (*_RECORDS, *_OWNERS),
     }
     return next((kind for kind, base in bases.items() if issubclass(cls, base)), None)
@@ -326,7 +327,7 @@ def _slots(cls: type) -> dict[str, Any]:
 def resolve(roots: Any, path: Sequence[Any]) -> Any:
     """Follow a path of attribute names, keys and indices from `roots`, and return the value there or `MISSING`."""
     for key in path:
-        if isinstance(roots, dict) and not (type(key) is str and key == "__dict__"):
+        if isinstance(roots, DICTS) and not (type(key) is str and key == "__dict__"):
             roots = roots.get(key, MISSING)
         elif isinstance(roots, list | tuple | deque) and isinstance(key, int):
             roots = roots[key] if key < len(roots) else MISSING

@@ -246,7 +246,10 @@ class RecordWriter(_References, Encoder):
     def _is_resource(self, value: Any, depth: int = 2) -> bool:
         """Return whether a value belongs to the process, or is a collection of such values."""
         if (kind := self.snapshot.scope.kind_of(value)) in (Kind.SEQUENCE, Kind.SET, Kind.DICT) and depth:
-            parts = dict.values(value) if kind is Kind.DICT else self.snapshot.view(value).contents or ()
+            if kind is Kind.DICT:
+                parts = self.snapshot.scope.members(value, kind).values()
+            else:
+                parts = self.snapshot.view(value).contents or ()
             return all(part is None or self._is_resource(part, depth - 1) for part in parts)
         is_new_handle = self.snapshot.scope.is_in_library(value) and not self.can_create(type(value))
         return kind is Kind.RESOURCE or is_own_iterator(value) or (is_new_handle and holds_resource(value))

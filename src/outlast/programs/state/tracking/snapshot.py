@@ -36,7 +36,7 @@ from outlast.programs.state.tracking.objects import (
     is_table,
     kind_of_class,
 )
-from outlast.utils.stored_types import SCALARS
+from outlast.utils.stored_types import DICTS, FROZEN_DICTS, SCALARS
 
 MAX_OBJECTS = 100_000
 """How many objects a snapshot has. Those closest to the roots come first."""
@@ -307,7 +307,7 @@ class Snapshot:
         """Fill in the items of a collection, or only its length if it is too long to copy."""
         value = entry.value
         kind = entry.kind
-        base: Any = next(base for base in (list, tuple, dict, set, deque) if issubclass(type(value), base))
+        base: Any = next(base for base in (list, tuple, *DICTS, set, deque) if issubclass(type(value), base))
         length = base.__len__(value)
         max_length = self.limits.length if kind is Kind.SEQUENCE else self.limits.length // 50
         if length > max_length:
@@ -367,9 +367,8 @@ class Snapshot:
         for each, entries in compared:
             found = dict(each._compare_entries(entries, arrays, at))
             for whole in () if exact else each._edited_collections(found):
-                found[whole] = [
-                    Change(whole, "replace", MISSING, MISSING if type(whole.value) is tuple else whole.value)
-                ]
+                is_immutable = type(whole.value) in (tuple, *FROZEN_DICTS)
+                found[whole] = [Change(whole, "replace", MISSING, MISSING if is_immutable else whole.value)]
             changes += itertools.chain(*found.values())
         return changes
 
