@@ -2,6 +2,7 @@
 
 import importlib.metadata
 import importlib.util
+import sys
 from dataclasses import dataclass
 
 from outlast.errors import ConfigError
@@ -31,6 +32,19 @@ OPTIONAL_LIBRARIES = {
     "tokenizers": OptionalLibrary("trainer", "0.20.2", first_unsupported="1"),
 }
 
+NEWEST_PYTHON = {"grain": (3, 14), "ray": (3, 14)}
+"""The libraries that lack wheels for a supported Python, and that their extras therefore omit on a newer one."""
+
+
+def extra_remedy(name: str, extra: str) -> str:
+    """Return the advice on how to install a library that an extra provides."""
+    # outlast isn't on PyPI, so pip finds its extras only by a path.
+    remedy = f"in outlast's clone, run pip install '.[{extra}]'"
+    if name in NEWEST_PYTHON and sys.version_info[:2] > NEWEST_PYTHON[name]:
+        major, minor = NEWEST_PYTHON[name]
+        return f"use Python {major}.{minor}, the newest that {name} supports, and {remedy}"
+    return remedy
+
 
 def require_library(name: str, feature: str, oldest: str = "") -> None:
     """Check that a supported release of a library is installed, without importing it.
@@ -49,8 +63,7 @@ def require_library(name: str, feature: str, oldest: str = "") -> None:
         requirement += f",<{library.first_unsupported}"
 
     if library.extra:
-        # outlast isn't on PyPI, so pip finds its extras only by a path.
-        remedy = f"in outlast's clone, run pip install '.[{library.extra}]'"
+        remedy = extra_remedy(name, library.extra)
     elif library.oldest:
         remedy = f"pip install '{requirement}'"
     else:

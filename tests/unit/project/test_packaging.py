@@ -10,7 +10,7 @@ from packaging.utils import canonicalize_name
 from paths import ROOT
 from pins import PINS, parse_pins
 
-from outlast.utils.libraries import OPTIONAL_LIBRARIES
+from outlast.utils.libraries import NEWEST_PYTHON, OPTIONAL_LIBRARIES
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
@@ -34,13 +34,21 @@ def test_every_dependency_has_a_lower_bound_and_a_pin_that_satisfies_it() -> Non
 
 
 def test_the_checks_on_first_use_have_the_extras_and_their_bounds() -> None:
-    declared = {(extra, Requirement(line)) for extra in ("trainer", "plot") for line in EXTRAS[extra]}
+    declared = {(extra, Requirement(line.partition(";")[0])) for extra in ("trainer", "plot") for line in EXTRAS[extra]}
     checked = {("trainer", Requirement("absl-py>=1"))}  # grain brings it
     for name, library in OPTIONAL_LIBRARIES.items():
         upper_bound = f",<{library.first_unsupported}" if library.first_unsupported else ""
         checked.add((library.extra, Requirement(f"{name}>={library.oldest}{upper_bound}")))
     assert checked == declared
     assert not OPTIONAL_LIBRARIES.keys() & {r.name for r in BASE}
+
+
+def test_an_extra_omits_a_library_on_the_pythons_for_which_its_remedy_names_another() -> None:
+    markers = {r.name: r.marker for r in RUNTIME if r.marker and r not in map(Requirement, EXTRAS["torchft"])}
+    assert markers.keys() == NEWEST_PYTHON.keys()
+    for name, (major, minor) in NEWEST_PYTHON.items():
+        assert markers[name].evaluate({"python_version": f"{major}.{minor}"})
+        assert not markers[name].evaluate({"python_version": f"{major}.{minor + 1}"})
 
 
 def test_imported_packages_are_declared_and_torchft_is_not_among_them() -> None:
@@ -77,4 +85,4 @@ def test_install_commands_work_as_typed() -> None:
         assert not re.search(r"""(^|[\s"'])outlast\b|git\+|\bURL\b""", command), (name, command)
         for quote, extras in re.findall(r"""(["']?)\.\[([^]]*)\]""", command):
             assert quote, f"zsh expands unquoted brackets: {name}: {command}"
-            assert set(extras.split(",")) <= {*EXTRAS, "{library.extra}"}, (name, command)  # see `require_library`
+            assert set(extras.split(",")) <= {*EXTRAS, "{extra}"}, (name, command)  # see `extra_remedy`

@@ -1,11 +1,12 @@
 """The check of a library on its first use."""
 
+import sys
 from pathlib import Path
 
 import pytest
 
 from outlast.errors import ConfigError
-from outlast.utils.libraries import OPTIONAL_LIBRARIES, OptionalLibrary, require_library
+from outlast.utils.libraries import NEWEST_PYTHON, OPTIONAL_LIBRARIES, OptionalLibrary, require_library
 
 
 @pytest.fixture
@@ -48,6 +49,17 @@ def test_a_feature_may_need_a_later_release(site: Path, monkeypatch: pytest.Monk
 @pytest.mark.usefixtures("site")
 def test_a_directory_of_the_same_name_is_not_the_library() -> None:
     with pytest.raises(ConfigError, match=r"the feature needs library, which isn't installed: .*\[trainer\]"):
+        require_library("library", "the feature")
+
+
+@pytest.mark.usefixtures("site")
+def test_the_remedy_names_another_python_only_if_the_library_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(NEWEST_PYTHON, "library", sys.version_info[:2])
+    with pytest.raises(ConfigError, match="isn't installed: in outlast's clone"):
+        require_library("library", "the feature")
+
+    monkeypatch.setitem(NEWEST_PYTHON, "library", (3, 12))
+    with pytest.raises(ConfigError, match=r"isn't installed: use Python 3\.12, the newest that library supports, and "):
         require_library("library", "the feature")
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from outlast.errors import ConfigError
+from outlast.utils.libraries import extra_remedy
 
 _OF_HOST = re.compile(
     r"(^|_)(RAY|SLURM|VISIBLE|HOSTNAME|IP|IFNAME|HCA|PROXY)(_|$)|^AWS_(?!ENDPOINT_URL|(DEFAULT_)?REGION)", re.IGNORECASE
@@ -40,7 +41,7 @@ def parse_settings(address: str, resources: str, other_flags: Mapping[str, objec
             raise ConfigError("--ray-resources needs --ray ADDRESS: add that, or remove the flag")
         return None
     if not importlib.util.find_spec("ray"):
-        raise ConfigError("--ray needs the extra `ray`, which isn't installed: in the clone, run pip install '.[ray]'")
+        raise ConfigError(f"--ray needs the extra `ray`, which isn't installed: {extra_remedy('ray', 'ray')}")
     if not re.fullmatch(r"auto|[^/\s]+:[0-9]+", address):
         raise ConfigError(
             f"--ray {address}: expected the head node's HOST:PORT, or auto, on a node of the cluster; from elsewhere, "
