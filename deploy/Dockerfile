@@ -6,8 +6,9 @@
 # To include your script, put it into the clone and add `!train.py` to .dockerignore. The image then has it as
 # /outlast/train.py. Add the packages that it needs below. Give each build a new tag, because nodes reuse images.
 #
-# The patch version is pinned because the example corpus is the source of this Python's standard library.
-FROM python:3.12.16-slim
+# grain and Ray have no wheels for Python 3.15. The patch version is pinned because the example corpus is the source of
+# this Python's standard library.
+FROM python:3.14.8-slim
 
 # torch.compile (compile.enable) builds kernels at run time, and KubeRay's probes call wget.
 RUN apt-get update && apt-get install -y --no-install-recommends g++ wget && rm -rf /var/lib/apt/lists/*

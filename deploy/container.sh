@@ -3,7 +3,7 @@
 #
 #   bash /workspace/mine/container.sh train.py --checkpoint.store s3://bucket/mine --with-others
 #
-# 1. Rent a container whose `python3` is 3.11 or newer. Give it OUTLAST_TOKEN and the bucket's credentials as
+# 1. Rent a container whose `python3` is 3.13 or newer. Give it OUTLAST_TOKEN and the bucket's credentials as
 #    environment variables, and the ports that docs/guides/machines.md names.
 # 2. Copy your project to /workspace/mine, with this file, outlast's wheel from `pip wheel --no-deps PATH_OF_THE_CLONE`,
 #    and a requirements.txt that pins your other packages. Containers that share a volume each need their own copy.

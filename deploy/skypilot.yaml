@@ -33,14 +33,14 @@ envs:
   ARGS: "" # The script's arguments. They are split at spaces, so write any that needs quotes into `run`.
   OPTIONS: "" # Further options of `outlast launch`.
   PROVIDER: aws # The provider in `infra`, whose preemption notice the launcher polls: aws, gcp or azure.
-  PYTHON_VERSION: 3.12.16
+  PYTHON_VERSION: 3.14.8
 secrets: # Pass each with --secret, and likewise any that your script needs, such as HF_TOKEN.
   OUTLAST_TOKEN: null
   ALERT_URL: "" # A webhook that is told when the run finishes, fails or stalls.
 setup: |
   set -e
   # SkyPilot's default Python is too old. Pinning uv also pins the Python build that it downloads.
-  python -m pip install uv==0.13.15
+  python -m pip install uv==0.14.1
   python -m uv venv --seed --allow-existing --python "$PYTHON_VERSION" ~/outlast-env
   wheel=$(ls ./outlast-*.whl)
   ~/outlast-env/bin/pip install "$wheel[s3]" -r requirements.txt

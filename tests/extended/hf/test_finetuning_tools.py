@@ -26,6 +26,8 @@ REQUIREMENTS = {
     "swift": ["ms-swift==4.6.0", "bitsandbytes==0.51.0"],
     "unsloth": ["unsloth==2026.10.9", "unsloth-zoo==2026.12.13"],
 }
+TORCH = "torch==2.13.0"
+"""The newest release that all of these tools accept."""
 PROGRAMS = {"llamafactory": "llamafactory-cli", "axolotl": "-m axolotl.cli.train", "swift": "-m swift.cli.sft"}
 PROGRAMS["unsloth"] = str(PROGRAMS_DIR / "unsloth_lora.py")
 TRAINING_MODULES = {"llamafactory": "llamafactory.train.tuner", "swift": "swift.pipelines.train.sft"}
@@ -42,7 +44,7 @@ def python_of(tool: str) -> Path:
     """Return the interpreter of a tool's environment, which the first use installs together with `outlast[hf]`."""
     from filelock import FileLock
 
-    venv, needed = ENVIRONMENTS / tool, [*REQUIREMENTS[tool], "torch==2.13.0"]
+    venv, needed = ENVIRONMENTS / tool, [*REQUIREMENTS[tool], TORCH]
     python, stamp = venv / "bin/python", venv / "installed"
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     key = json.dumps([needed, str(ROOT), project])  # the installation is editable, so it belongs to one clone

@@ -79,8 +79,6 @@ def create_environment(directory: Path, base: str) -> None:
     venv.create(directory, with_pip=True)
     if base != "empty":
         (packages,) = directory.glob("lib/python*/site-packages")
-        for bundled in packages.glob("setuptools*"):  # Python 3.11's is too old for torch
-            shutil.rmtree(bundled)
         (directory / "dependencies").mkdir()
         for entry in Path(sysconfig.get_path("purelib")).iterdir():
             if "outlast" not in entry.name:  # pip would skip a wheel whose version it finds

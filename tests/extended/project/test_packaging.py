@@ -1,7 +1,6 @@
 """Pins resolve, and fresh installations train. These tests use the package index and download several gigabytes."""
 
 import os
-import platform
 import shlex
 import shutil
 import subprocess
@@ -21,7 +20,7 @@ from outlast.audit import audit, compare
 from outlast.core.events import read_events
 from tests.unit.project.test_packaging import BASE, EXTRAS, lower_bound
 
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHONS = ("3.13", "3.14", "3.15")
 
 
 def run(*args: str | Path, cwd: Path) -> str:
@@ -70,7 +69,7 @@ def test_outlast_keeps_the_versions_that_a_frameworks_current_release_chose(
     def resolve(*requirements: str) -> dict[str, str]:
         """Return the resolved versions. Like pip with installed packages, uv prefers those in its output file."""
         (tmp_path / "in.txt").write_text("\n".join((framework, *requirements)))
-        flags = "--python-version 3.12 --python-platform x86_64-manylinux_2_28"
+        flags = f"--python-version {PYTHONS[0]} --python-platform x86_64-manylinux_2_28"
         return parse_pins(run(uv, *f"pip compile in.txt -o out.txt {flags}".split(), cwd=tmp_path))
 
     chosen = resolve().items()
@@ -87,9 +86,22 @@ def test_groups_survive_a_kill_without_torchft(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def venv(tmp_path: Path) -> Iterator[Path]:
-    """Yield the `bin` directory of a new virtual environment, and remove its gigabytes afterwards."""
-    run(sys.executable, "-m", "venv", "venv", cwd=tmp_path)
+def venv(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
+    """Yield the `bin` directory of a new virtual environment, and remove its gigabytes afterwards.
+
+    An indirect parameter chooses another Python than this one.
+    """
+    uv = pytest.importorskip("uv").find_uv_bin()
+    run(
+        uv,
+        "venv",
+        "--seed",
+        "--no-project",
+        "--python",
+        getattr(request, "param", sys.executable),
+        "venv",
+        cwd=tmp_path,
+    )
     yield tmp_path / "venv/bin"
     shutil.rmtree(tmp_path / "venv")
 
@@ -105,12 +117,17 @@ def build_wheel(pip: Path, directory: Path) -> Path:
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("versions", ["unconstrained", *in_full("lower-bounds")])
+@pytest.mark.parametrize(
+    ("versions", "venv"),
+    [
+        pytest.param("unconstrained", sys.executable, id="unconstrained"),
+        *in_full(("lower-bounds", PYTHONS[0])),  # old releases have no wheels for a newer Python
+    ],
+    indirect=["venv"],
+)
 def test_the_wheel_prepares_survives_a_kill_and_exports(versions: str, venv: Path, tmp_path: Path) -> None:
     pins = []
     if versions == "lower-bounds":
-        if not platform.python_version().startswith(f"{PYTHONS[0]}."):
-            pytest.skip("old releases have no wheels for new Python versions")
         requirements = [*BASE, *map(Requirement, EXTRAS["trainer"] + EXTRAS["plot"])]
         pins = [f"{r.name}=={lower_bound(r)}" for r in requirements if r.name != "absl-py"]  # grain chooses that
         pins = [pin for pin in pins if not pin.startswith("protobuf")]  # grain needs a newer one
