@@ -34,6 +34,7 @@ def clone(tmp_path: Path) -> Path:
         (tmp_path / name).chmod(0o755)
     for name in ("constraints.txt", "pyproject.toml"):
         (tmp_path / name).touch()
+    shutil.copy(ROOT / ".python-version", tmp_path)
     return tmp_path
 
 
@@ -51,6 +52,20 @@ def test_the_demo_installs_what_it_needs_and_the_other_scripts_add_the_rest(clon
     assert run_script(clone, "scripts/demo")[1] == set()
     assert run_script(clone, "scripts/_venv")[1] == {".[dev]"}
     assert run_script(clone, "scripts/_venv")[1] == run_script(clone, "scripts/demo")[1] == set()
+
+
+def test_a_python_that_is_too_new_gets_one_line_and_no_environment(
+    clone: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.rmtree(clone / ".venv")
+    (python := clone / "python3").write_text('#!/bin/sh\n[ "$1" = --version ] && echo Python 3.15.1\n')
+    python.chmod(0o755)
+    monkeypatch.setenv("PYTHON", str(python))
+    result, _ = run_script(clone, "scripts/demo")
+    assert result.returncode == 2 and re.fullmatch(
+        r"outlast: .* 3\.15\.1; .* need Python .*3\.14\. .*\n", result.stderr
+    )
+    assert not (clone / ".venv").exists()
 
 
 @pytest.mark.parametrize("script", ["scripts/demo", "scripts/_venv"])
