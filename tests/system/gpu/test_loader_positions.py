@@ -23,4 +23,4 @@ def resume_with_pinned_batches() -> None:
 
 
 def test_a_prefetcher_on_the_gpu_resumes(gpu: Runner, tmp_path: Path) -> None:
-    gpu.call(resume_with_pinned_batches, cwd=tmp_path)
+    assert gpu.call(resume_with_pinned_batches, cwd=tmp_path).value is None

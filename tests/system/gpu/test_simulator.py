@@ -240,7 +240,7 @@ def reuse_side_stream_memory(waits: bool) -> None:
 
 @pytest.mark.parametrize("waits", [True, False])
 def test_a_stream_must_wait_before_it_reuses_freed_memory(waits: bool, gpu: Runner, tmp_path: Path) -> None:
-    gpu.call(reuse_side_stream_memory, waits, cwd=tmp_path)
+    assert gpu.call(reuse_side_stream_memory, waits, cwd=tmp_path).value is None
     assert ["is reused" in hazard.message for hazard in gpu.take_hazards()] == ([] if waits else [True])
 
 
