@@ -1,6 +1,7 @@
 """Trains on a GPU with an optimizer whose state starts on the CPU, and moves to the GPU when it is loaded.
 
 `STOP_AT` in the environment preempts it at a step. `CHANGE` names an initial parameter to change.
+`ALLOW_CHANGE` lists what may differ from the run that it resumes.
 """
 
 import os
@@ -30,7 +31,8 @@ if __name__ == "__main__":
         p.data.fill_(2 if name == os.environ.get("CHANGE") else 1)
     model.bias.requires_grad_(False)
     optimizer = Paged([model.weight], {"lr": 0.125})
-    with outlast.run("run", model, optimizer, steps=4, microbatches=2, digest_every=1) as run:
+    allowed = os.environ.get("ALLOW_CHANGE", "").split()
+    with outlast.run("run", model, optimizer, steps=4, microbatches=2, digest_every=1, allow_change=allowed) as run:
         for step in run:
             for _ in step:
                 (model(torch.ones(1, 3, device="cuda")).square().sum() / 4).backward()

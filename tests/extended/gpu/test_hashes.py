@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 import torch
 from paths import DATA_DIR, PROGRAMS_DIR
-from pins import has_pinned_versions
 from simgpu.runner import Runner
 
 from outlast.audit import audit, compare
@@ -29,13 +28,13 @@ def test_an_optimizer_may_move_its_state_when_it_loads(gpu: Runner, tmp_path: Pa
     assert compared.same and compared.common_digests == 4
 
 
-@pytest.mark.skipif(not has_pinned_versions("torch"), reason="needs the pinned torch")
 def test_a_released_run_is_verified_with_its_own_hashes(gpu: Runner, tmp_path: Path) -> None:
     shutil.copytree(RELEASED, tmp_path / "run")
+    env = {"ALLOW_CHANGE": "torch"}  # the release ran with torch 2.13
     for name, text in (("weight", "initial weights"), ("bias", "initial frozen parameters")):
-        rejected = gpu.python(SCRIPT, cwd=tmp_path, env={"CHANGE": name})
+        rejected = gpu.python(SCRIPT, cwd=tmp_path, env=env | {"CHANGE": name})
         assert rejected.code == EXIT_REFUSED and text in rejected.output, rejected.output
-    resumed, whole = gpu.python(SCRIPT, cwd=tmp_path), gpu.python(SCRIPT, cwd=tmp_path / "whole")
+    resumed, whole = gpu.python(SCRIPT, cwd=tmp_path, env=env), gpu.python(SCRIPT, cwd=tmp_path / "whole")
     assert resumed.code == EXIT_OK and "verified the resume: step 3" in resumed.output, resumed.output
     assert resumed.output.splitlines()[-1] == whole.output.splitlines()[-1]
     report, expected = audit(read_events(tmp_path / "run")), audit(read_events(tmp_path / "whole/run"))
