@@ -186,9 +186,6 @@ def main(name: str, model: str, steps: str = "12") -> None:
         import vllm_server
 
         settings["vllm_server_base_url"] = vllm_server.serve(model)
-    if torch.cuda.is_available():  # a simulated GPU, which has no Triton
-        for module in ("trl.kernels.chunked_logprob", "trl.trainer.utils"):
-            vars(importlib.import_module(module))["_use_triton"] = lambda _: False
     trainer = build(model, "out", **settings)
     trainer.train()
     Path("history.json").write_text(json.dumps(history(trainer)))

@@ -5,7 +5,7 @@ Tensors report the device "cuda", `torch.cuda` is unchanged, and torch's CPU ker
 | Part | Modules |
 |---|---|
 | The backend that torch dispatches to | `csrc/`, which `build` compiles and `library` loads |
-| What keeps a CUDA build's own kernels out | `csrc/cuda_build.cpp` |
+| What keeps out the kernels that need a real GPU | `csrc/cuda_build.cpp` and `without_triton` |
 | What a CUDA build has in `torch._C` | `cuda_bindings` and `nccl`, which `import_hook` installs |
 | A kernel that varies by process | `autotuned`, which a test's model uses |
 | The tests' side | `plugin` for pytest, the `monitor` of hazards, and the `runner` with its `server` |

@@ -8,6 +8,7 @@ _STEPS = {
     "torch.cuda": "simgpu.cuda_bindings",
     "torch.distributed.distributed_c10d": "simgpu.nccl",
     "bitsandbytes.backends.cuda.ops": "simgpu.bitsandbytes_library",
+    "trl.trainer": "simgpu.without_triton",
 }
 """For a module of torch or a library, the module whose `install` must run just before it is imported."""
 
