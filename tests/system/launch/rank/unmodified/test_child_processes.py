@@ -87,13 +87,13 @@ if __name__ == "__main__":
     SCALE = float("nan")  # only a fork would see this
     model, optimizer, loader = begin()
     with outlast.run("run", model, optimizer, data=loader, steps=14) as run:
-        for number, step in enumerate(run):
+        for step in run:
             for x in step:
                 model(x).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
             print(model.weight.tolist(), file=log)
-            reached(number)
+            reached(run.step)
 """
 OPTIONS = ("--run-dir=run", "--page=off", "--checkpoint.interval=4", "--checkpoint.async_mode=disabled")
 
