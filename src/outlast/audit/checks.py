@@ -16,6 +16,7 @@ from outlast.audit.records import (
     HealFailed,
     Plan,
     Refused,
+    ResumeCheck,
     Retry,
     Start,
     Unit,
@@ -330,13 +331,16 @@ def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
     """
     is_mixed = any(x.start and x.start.trajectory.get(MIXED_HARDWARE) for x in run.incarnations)
     shared = [field for field in NUMERIC_FIELDS if not (is_mixed and field == "grad_norm")]
+    # An unchanged loop may set its rate by the clock, or have been edited. The check of its resume has reported that.
+    may_change_rate = any(check.result == "inexact" for check in run.all(ResumeCheck))
+    scheduled = [field for field in SCHEDULE_FIELDS if not (may_change_rate and field == "lr")]
     for step, commits in run.commits.items():
         attempts = group_by(commits, lambda c: c.attempt)
         firsts = [members[0] for members in attempts.values()]
         reported: set[str] = set()
         for group, fields in [
             *((members, ("by", *SCHEDULE_FIELDS, *shared)) for members in attempts.values()),
-            (firsts, (*SCHEDULE_FIELDS, *NUMERIC_FIELDS) if run.is_reproducible else SCHEDULE_FIELDS),
+            (firsts, (*SCHEDULE_FIELDS, *NUMERIC_FIELDS) if run.is_reproducible else scheduled),
         ]:
             for field in fields:
                 pair = _first_mismatch(run, group, field)

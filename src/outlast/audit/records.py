@@ -412,6 +412,15 @@ class Nondeterminism(Record):
     reason: str
 
 
+@_event(kinds.ResumeCheck)
+class ResumeCheck(Record):
+    """Event: the steps after a resumed checkpoint were compared with their record, or couldn't be."""
+
+    step: int
+    result: kinds.ResumeResult
+    reason: str
+
+
 @_event(kinds.Shares)
 class Shares(Record):
     """Event: from now on, a group adds floats in this many terms and shares per term, or in no fixed order."""

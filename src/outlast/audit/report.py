@@ -197,6 +197,7 @@ def _summary(a: Audit, name: str) -> Table:
         *([("averaging weights correct", _yes_no(a.rounds.weights_right))] if a.rounds else ()),
         ("shared weights equal" if a.rounds else "digests equal", _yes_no(a.digests_equal)),
         *([("reproducible", _literal(f"no: {a.nondeterminism}. {_NOT_REPRODUCIBLE}"))] if a.nondeterminism else ()),
+        *([("resumes", _literal(a.resumes))] if a.resumes else ()),
         *([("float accumulation", _describe_shares(a))] if a.accumulation == "float" and not a.rounds else ()),
         ("final digest", _literal(a.final_digest or "none logged")),
         ("final loss", "none" if a.final_loss is None else repr(a.final_loss)),

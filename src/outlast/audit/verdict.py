@@ -22,13 +22,26 @@ from outlast.audit.incident_causes import Disruption, find_disruptions, incarnat
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.numerics_versions import Versions, values_agree
 from outlast.audit.record_store import group_by
-from outlast.audit.records import Branch, Change, Checkpoint, Commit, Digest, End, Round, Start, Undo, Upgrade
+from outlast.audit.records import (
+    Branch,
+    Change,
+    Checkpoint,
+    Commit,
+    Digest,
+    End,
+    ResumeCheck,
+    Round,
+    Start,
+    Undo,
+    Upgrade,
+)
 from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes, split_by_mode
 from outlast.audit.sample_order import describe_reordering
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
 from outlast.core.events.launch_ends import Attempt, LaunchEnd, deciding_end, last_failure
+from outlast.core.events.resume_checks import CheckedResume, describe_resumes
 from outlast.core.events.suspect_steps import SuspectSteps
 from outlast.core.run_dir.run_identity import (
     DATASET_ENTRIES,
@@ -93,6 +106,7 @@ class Audit:
         rounds: Additional results for a semi-synchronous run.
         suspect: The steps to which a faulty host contributed work that was neither rechecked nor rolled back.
         nondeterminism: Why the run isn't reproducible, such as an operation without a deterministic kernel, or "".
+        resumes: What the checks of an unchanged loop's resumes have found, or "" if it had none.
         shares: The terms and the shares per term of float accumulation, if all steps were added in that order.
         failure: The error with which the run's last launch has failed, or "".
         earlier_failure: Otherwise, that of the latest launch which has failed or was rejected, or "".
@@ -129,6 +143,7 @@ class Audit:
     earlier_failure: str = ""
     state: str = ""
     skipped_updates: int = 0
+    resumes: str = ""
 
 
 @dataclass(frozen=True)
@@ -308,6 +323,7 @@ def _common_results(
         "incidents": find_incidents(recorded, disruptions, history),
         "suspect": suspect,
         "nondeterminism": run.nondeterminism,
+        "resumes": describe_resumes(CheckedResume(r.t, r.step, r.result, r.reason) for r in run.all(ResumeCheck)),
         "shares": run.shares,
         **_launch_results(recorded),
     }

@@ -4,6 +4,7 @@ import json
 import logging
 import os
 import sys
+import time
 import traceback
 import uuid
 from collections.abc import Callable
@@ -21,14 +22,17 @@ from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import Settings, with_values
 from outlast.config.sources.precedence import Origin
 from outlast.launch.rank.unmodified.plain_loop import reject
+from outlast.launch.replicas import start_requests
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.loops.discovery import LoopFinder
 from outlast.programs.loops.instrumentation import instrumenting
 from outlast.programs.loops.runtime import LoopRuntime
 from outlast.utils.messages.log import logger
+from outlast.utils.processes.forking import fork
 from outlast.utils.user_program import Program
 
 KILLED = 9
+_STARTS_AGAIN = 10
 PRELUDE = f"""
 import copy, hashlib, itertools, os, random, signal, sys
 import numpy as np, torch
@@ -97,7 +101,11 @@ class Script:
         self.file.write_text(PRELUDE + text)
 
     def run(self, interval: int = 1, fault_after: int = 0, stops: bool = False, **settings: Any) -> Outcome:
-        """Start or resume the run in a new process, which may be killed or stopped in one of its updates."""
+        """Start or resume the run in a new process, which may be killed or stopped in one of its updates.
+
+        Like a launcher, this starts another process if that asks for one.
+        """
+        launched_at = time.time()
         values = {"job.run_dir": str(self.run_dir), "checkpoint.interval": interval, **settings}
         values["checkpoint.async_mode"] = "disabled"
 
@@ -105,18 +113,23 @@ class Script:
             os.environ |= {"FAULT_AFTER": str(fault_after), "STOPS": "1" * stops}
             config = with_values(Settings(), values)
             origins = dict.fromkeys(values, Origin.FLAG)
-            launch_context.plan = RankPlan(config, uuid.uuid4().hex[:8], origins=origins)
+            launch_context.plan = RankPlan(config, uuid.uuid4().hex[:8], origins=origins, launched_at=launched_at)
+            start_requests.request_start = lambda _: os._exit(_STARTS_AGAIN)
             stack.enter_context((loaders := LoaderPositions()).installed())
             stack.enter_context(instrumenting([self.nest], LoopRuntime([self.nest], loaders), reject))
 
-        return self._fork(self.cwd, prepare)
+        outcome = self._fork(self.cwd, prepare)
+        while outcome.code == _STARTS_AGAIN:
+            following = self._fork(self.cwd, prepare)
+            outcome = Outcome(following.code, outcome.output + following.output, following.result)
+        return outcome
 
     def _fork(self, cwd: Path, prepare: Callable[[ExitStack], None]) -> Outcome:
         cwd.mkdir(exist_ok=True)
         result = cwd / "result"
         result.unlink(missing_ok=True)
         log = self.file.with_name("output")
-        if not (pid := os.fork()):
+        if not (pid := fork()):
             os._exit(self._run_as_child(cwd, log, prepare))
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         return Outcome(code, log.read_text(), result.read_text() if result.exists() else None)

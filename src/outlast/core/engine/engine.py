@@ -520,12 +520,15 @@ class Engine:
         """Return whether this or another group has marked the run as finished."""
         return checkpoint_files.is_done(self.run_dir, self.total_steps)
 
-    def finish(self, *, mark_done: bool = True, is_leader: bool = False, **marker_fields: Any) -> bool:
+    def finish(
+        self, *, mark_done: bool = True, is_leader: bool = False, uploads: bool = True, **marker_fields: Any
+    ) -> bool:
         """Make sure that the last step survives this group's exit; see `lifecycle.ending.store_last_step`.
 
         Args:
             mark_done: Whether to mark a finished run as such.
             is_leader: Whether to write the checkpoint even if the protocol hasn't chosen this group for that.
+            uploads: Whether to wait for the checkpoint's upload too. Otherwise the caller must call this again.
             marker_fields: Further contents of the end marker.
 
         Returns:
@@ -546,7 +549,7 @@ class Engine:
             is_incomplete=self.coordinator.lacks_main_values(),
             marks_done=mark_done,
             run_dir=str(self.run_dir),
-            store=self.config.checkpoint.store,
+            store=self.config.checkpoint.store if uploads else "",
         )
         last = LastCheckpoint(
             self.checkpoints,

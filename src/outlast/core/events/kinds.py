@@ -444,6 +444,18 @@ class Nondeterminism(GroupHeader):
     reason: str
 
 
+ResumeResult = Literal["bitwise", "inexact", "unverified"]
+
+
+class ResumeCheck(GroupHeader):
+    """A script with its own loop has compared the steps after the checkpoint of `step` with their record, or can't."""
+
+    kind: NotRequired[Literal["resume_check"]]
+    step: Needed[Count]
+    result: Needed[ResumeResult]
+    reason: Needed[str]
+
+
 class Batch(GroupHeader):
     """A script's batch size is known."""
 
@@ -682,7 +694,7 @@ class Branch(Header):
 Event = (
     (Start | Unit | Commit | Digest | Validation | Evaluation | Times | Prompts)
     | (Change | Numerics | Range | Undo | Exit | Checkpoint)
-    | (Quorum | Plan | Retry | Snapshot | Heal | HealFailed | Nondeterminism | Batch | Shares)
+    | (Quorum | Plan | Retry | Snapshot | Heal | HealFailed | Nondeterminism | ResumeCheck | Batch | Shares)
     | (LeftOut | TakenBack | Handover | Refused | Wrong | Suspect)
     | (Fragment | Bucket | Excluded | Round)
     | (Launch | Alive | Spawn | Died | Lost | Chaos | Lighthouse | Join | Leave | Stop | End | Branch)

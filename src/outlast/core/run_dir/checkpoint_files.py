@@ -59,6 +59,7 @@ SCRIPT_END = Path("after_training", "done.json")
 DONE = "done.json"
 NEXT_LOSSES = "next_losses.json"
 """The file, in a run directory and its store, with the losses of the step after each of a script's checkpoints."""
+MAX_NEXT_LOSSES_BYTES = 1 << 20
 INTERIM = "interim"
 """The metadata key that marks a checkpoint between those by step, which any newer checkpoint replaces."""
 MAX_METADATA_DEPTH = 1000

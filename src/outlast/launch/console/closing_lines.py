@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Iterator
 
 from outlast.config.store_urls import training_location
+from outlast.core.events.resume_checks import describe_resumes
 from outlast.core.events.skipped_updates import are_most_skipped, describe_skipped
 from outlast.core.lifecycle.ending import LaunchResult
 from outlast.core.run_dir.checkpoint_files import done_marker
@@ -45,6 +46,8 @@ class ClosingLines:
             yield f"time lost to failures during this launch: about {lost_time}"
         if skipped := self._describe_skipped_updates():
             yield skipped
+        if resumes := describe_resumes(progress.summary.resume_checks):
+            yield f"resumes: {resumes}"
         yield self._describe_result(elapsed_s)
         yield from self._next_steps(stop_request)
         for suspect in progress.summary.suspect_steps.suspects():

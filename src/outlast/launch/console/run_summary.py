@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from outlast.core.events import kinds, known_steps
 from outlast.core.events.leader_losses import LeaderLosses
+from outlast.core.events.resume_checks import CheckedResume
 from outlast.core.events.skipped_updates import SkippedUpdates
 from outlast.core.events.suspect_steps import SuspectTracker
 from outlast.launch.console.lost_time import Interruptions, StepCommit
@@ -34,12 +35,15 @@ class RunSummary:
         self.skipped_updates = SkippedUpdates()
         self.leader_losses = LeaderLosses()
         self.suspect_steps = SuspectTracker()
+        self.resume_checks = set[CheckedResume]()
 
     def add(self, event: kinds.Event) -> None:
         """Record an event of any kind."""
         if event["kind"] == "start" and event["t"] >= self._started_at:  # incarnations are added in any order
             self._started_at = event["t"]
             self.total_steps = known_steps(event["steps"])
+        elif event["kind"] == "resume_check":
+            self.resume_checks.add(CheckedResume(event["t"], event["step"], event["result"], event["reason"]))
         self.shape.add(event)
         self.interruptions.add(event)
         self.phase_times.add(event)

@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import math
 import types
 from collections.abc import Iterator, Mapping
 from itertools import islice
@@ -17,6 +18,8 @@ from outlast.core.gradients.numerics.tensor_hash import tensor_bytes
 _SCALARS = (bool, int, float, complex, str, bytes, type(None))
 _CODE = (type, types.ModuleType, types.FunctionType, types.MethodType)
 _MAX_COUNTED_LEAVES = 1000
+_ROUNDED_ELEMENTS = 64
+_ROUNDED_LEVELS = 8
 
 
 def tensors_in(batch: Any) -> list[Tensor]:
@@ -55,6 +58,39 @@ def hash_batch(batch: Any) -> int:
         else:
             h.update(leaf if isinstance(leaf, bytes) else ascii(leaf).encode())
     return h.intdigest() >> 1
+
+
+def hash_without_rounding(batch: Any) -> str:
+    """Return a hash of a batch that is the same on another host, which may round otherwise and have other paths."""
+    return f"{hash_batch([*map(_without_rounding, _leaves(batch, set()))]):x}"
+
+
+def _without_rounding(leaf: Any) -> Any:
+    match leaf:
+        case Tensor() if leaf.is_nested:
+            return [*map(_without_rounding, leaf.unbind())]
+        case Tensor() if leaf.is_floating_point() or leaf.is_complex():
+            values = leaf if leaf.layout == torch.strided else leaf.to_sparse_coo().coalesce().values()
+            return [[*leaf.shape], coarse_sample(values.real)]
+        case np.ndarray() | np.generic() if leaf.dtype.kind in "fc":
+            return _without_rounding(torch.tensor(leaf.real.astype(np.float64)))
+        case float():
+            return f"{leaf:.3g}"
+        case str():
+            return leaf.rpartition("/")[2]
+        case list():
+            return [*map(_without_rounding, leaf)]
+    return leaf
+
+
+def coarse_sample(tensor: Tensor) -> str:
+    """Return a few evenly spaced elements, in steps so large that a difference in rounding very rarely changes one."""
+    flat = tensor.detach().flatten()
+    sample = flat[:: len(flat) // _ROUNDED_ELEMENTS + 1].cpu().double().nan_to_num(0.0, 0.0, 0.0)
+    if not sample.any():
+        return ""
+    step = 2.0 ** round(math.log2(sample.abs().max().item())) / _ROUNDED_LEVELS
+    return repr([step, (sample / step).round().long().tolist()])
 
 
 def _tensor_bytes(t: Tensor) -> memoryview:

@@ -1,4 +1,4 @@
-"""Moves a process's descriptors and memory maps from a temporary copy to the real file.
+"""Moves a process's descriptors and memory maps between a real file and a temporary one.
 
 They are looked up in the kernel's lists, because the program may have duplicated a descriptor, or closed it after
 mapping the file. Only Linux lists memory maps.
@@ -9,9 +9,13 @@ import fcntl
 import mmap
 import os
 import shutil
-from collections.abc import Iterator
-from contextlib import suppress
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+
+from outlast.utils.files.own_writes import own_writes
+from outlast.utils.processes.shutdown import flush_files
 
 _MAP_FIXED = 0x10
 
@@ -41,6 +45,31 @@ def hand_over(copy: Path, real: Path, is_in_place: bool) -> None:
         os.lseek(new, os.lseek(descriptor, 0, os.SEEK_CUR) if is_in_place else os.fstat(new).st_size, os.SEEK_SET)
         os.dup2(new, descriptor, inheritable=os.get_inheritable(descriptor))
         os.close(new)
+
+
+@contextmanager
+def discarding_writes(files: Iterable[Path]) -> Iterator[None]:
+    """Context manager in which nothing reaches some files through the descriptors that are open on them."""
+    descriptors = [descriptor for file in files for descriptor in _writing_descriptors(file)]
+    if not descriptors:
+        yield
+        return
+    flush_files()
+    with own_writes():
+        sink = tempfile.TemporaryFile()  # noqa: SIM115  (unlike /dev/null, it accepts `fsync`)
+    originals = {descriptor: os.dup(descriptor) for descriptor in descriptors}
+    for descriptor in descriptors:
+        os.dup2(sink.fileno(), descriptor, inheritable=os.get_inheritable(descriptor))
+    try:
+        yield
+    finally:
+        flush_files()
+        for descriptor, original in originals.items():
+            with suppress(OSError):  # the program has closed it
+                if os.path.sameopenfile(descriptor, sink.fileno()):
+                    os.dup2(original, descriptor, inheritable=os.get_inheritable(descriptor))
+            os.close(original)
+        sink.close()
 
 
 def _writing_descriptors(file: Path) -> Iterator[int]:

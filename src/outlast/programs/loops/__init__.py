@@ -12,7 +12,7 @@ has the plain script's bits. It only adds checkpoints, in four stages:
 4. **Resume** (`cursor.py` again). The script runs from its top. Each loop skips to its stored position, and the code
    between two loops runs again, with the values that it first had and the checkpoint's weights. Its output is muted,
    and its files are temporary. At the innermost loop, the whole state is restored, and `verification.py` compares the
-   next two steps with those of the earlier process.
+   next two steps with those of the earlier process, which `stopping.py` has let it make if it was stopped.
 
 A *pass* is one execution of a loop's body. A *training* lasts from the entry into a nest's outermost loop until the
 exit from it. Start reading at `runtime.py`.

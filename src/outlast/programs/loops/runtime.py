@@ -167,6 +167,9 @@ class TrainingLoop(PlainLoop):
         if not self._is_open:
             return
         try:
+            if steps := self._training.steps_after_stop:  # whatever has ended the loop, that isn't part of the run
+                with self.runtime.interrupting():
+                    steps.end()
             if self._cursor.is_returning and (error is None or _is_clean_exit(error)):
                 with self.runtime.interrupting():
                     raise self._cursor.lost_way()
@@ -189,7 +192,7 @@ class TrainingLoop(PlainLoop):
         item = next(self._items)
         self._cursor.note_item(item)
         if self._is_innermost:
-            self._training.observer.note_item(item)
+            self._training.recorder.note_item(item)
         return item
 
     def is_repeating_pass(self) -> bool:

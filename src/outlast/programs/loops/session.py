@@ -89,10 +89,10 @@ class Session:
         if engine.ranks.rank == 0 and not launch_context.plan.is_during_launch(marker.get("time_s", 0)):
             report_sources(engine.config.checkpoint.store or str(engine.run_dir), engine.step, is_finished)
 
-    def store_last_step(self) -> None:
-        """Write and upload a checkpoint of the last step, and mark a finished run as such."""
+    def store_last_step(self, uploads: bool = True) -> None:
+        """Write a checkpoint of the last step, wait for its upload unless told not to, and mark a finished run."""
         marker: dict[str, Any] = {"time_s": time.time(), "leader": launch_context.group}
-        self.engine.finish(**marker)
+        self.engine.finish(uploads=uploads, **marker)
 
     def close(self, error: BaseException | None) -> None:
         """Log the outcome of a training that an error has ended, or that is finished."""

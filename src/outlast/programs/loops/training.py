@@ -31,7 +31,9 @@ from outlast.programs.loops.moments import Moments, read_rngs, write_rngs
 from outlast.programs.loops.session import Session
 from outlast.programs.loops.state import Position, ScriptState, script_objects
 from outlast.programs.loops.step_observer import StepObserver
+from outlast.programs.loops.step_recorder import StepRecorder
 from outlast.programs.loops.step_reports import StepReporter
+from outlast.programs.loops.stopping import StepsAfterStop
 from outlast.programs.loops.verification import StepVerifier
 from outlast.programs.migrations.own_resume import renumbered
 from outlast.programs.state.optimizer_state import optimizers_in
@@ -54,6 +56,7 @@ class ScriptTraining:
         cursor: The positions of the loops, once `start` has returned.
         ending: How the outermost loop was left, in this process or in an earlier one, or "".
         returned: Holds the "value" that a `return` in that loop has given. The tracker saves it.
+        steps_after_stop: Exists once a stop's checkpoint is written.
     """
 
     cursor: Cursor
@@ -70,6 +73,7 @@ class ScriptTraining:
         self._until_next_loop = ExitStack()
         self._muted_output = MutedOutput()
         self._is_stopping = False
+        self.steps_after_stop: StepsAfterStop | None = None
 
         settings = run_settings(launch_context, run_dir=str(launch_context.run_dir))
         config = with_values(settings.config, {"training.steps": OPEN_ENDED_STEPS, "training.accumulation": "exact"})
@@ -83,9 +87,10 @@ class ScriptTraining:
         self._tracker = self._state.tracker
 
         options = launch_context.plan.options.survive_arguments() or {}
-        self._verifier = StepVerifier(engine, is_enabled=options.get("check", True) is not False)
+        self._verifier = StepVerifier(engine, loaders, is_enabled=options.get("check", True) is not False)
         scalers = [each for each in objects.others if isinstance(each, GradScaler)]
-        self.observer = StepObserver(scalers, lambda: self._verifier.needs_record)
+        self.recorder = StepRecorder(objects)
+        self._observer = StepObserver(scalers, self.recorder)
         self._reporter = StepReporter(engine.events)
         self._structure.log = engine.log
         program = self._tracker.program
@@ -139,8 +144,9 @@ class ScriptTraining:
         stack.push(
             use_script_device(device, training.deterministic, training.require_deterministic, [self._objects.model])
         )
-        stack.enter_context(self.observer.installed())
-        stack.enter_context(assigned(self._loaders, "on_batch", self.observer.note_item))
+        stack.enter_context(self._observer.installed())
+        stack.enter_context(assigned(self._loaders, "on_batch", self.recorder.note_batch))
+        stack.callback(self.recorder.close)
         stack.enter_context(self._structure.watch())
         stack.callback(self._tracker.close)
         self._tracker.begin()
@@ -174,6 +180,8 @@ class ScriptTraining:
 
     def wants_moments(self, depth: int) -> bool:
         """Return whether a checkpoint may be needed in the pass that an outer loop begins now."""
+        if self.steps_after_stop:
+            return False
         checkpoints = self._engine.checkpoints
         step = self._engine.step
         is_overdue = self._is_stopping or checkpoints.schedule.is_owed(step)
@@ -211,9 +219,10 @@ class ScriptTraining:
             self._structure.before_microbatches()
             self._verifier.on_resume(loaded.checkpoint_id)
         self._tracker.program.frames.release_values()
-        self.observer.clear()
+        self._observer.clear()
         self._reporter.restart_clock()
         write_rngs(loaded.rngs)
+        self._begin_step()
 
     # Steps -----------------------------------------------------------------------------------------
 
@@ -224,25 +233,49 @@ class ScriptTraining:
             Ended: The run was asked to stop, and its checkpoint is stored.
         """
         engine = self._engine
-        if not self.observer.optimizers:
+        if self.steps_after_stop:
+            self.steps_after_stop.on_request(has_updated=bool(self._observer.optimizers))
+            self._observer.clear()
+        if not self._observer.optimizers:
             return
         self._commit()
         flags = [engine.stop.requested, not self.cursor.is_resumable, bool(engine.reproducibility.own_nondeterminism())]
         self._is_stopping, lacks_moments, is_nondeterministic = map(any, zip(*engine.ranks.all(flags), strict=True))
         engine.reproducibility.share_nondeterminism(is_found=is_nondeterministic)
-        if lacks_moments:
+        if self._is_stopping and not lacks_moments:
+            self._stop()
             return
-        if self._is_stopping:
+        if not lacks_moments:
+            engine.after_commit()
+        self._begin_step()
+
+    def _begin_step(self) -> None:
+        if self._verifier.needs_record:
+            self.recorder.begin()
+
+    def _stop(self) -> None:
+        """Write a checkpoint, and let the script make the steps by which its resume is verified, if there is time.
+
+        Raises:
+            Ended: There isn't, and the checkpoint is stored.
+        """
+        engine = self._engine
+        verifier = self._verifier
+        self._session.store_last_step(uploads=False)
+        # While a check is under way, the earlier process's steps are the ones that count.
+        if not verifier.needs_record or verifier.is_checking or engine.ranks.any(engine.stop.must_abandon_step()):
             self._session.store_last_step()
             raise Ended(EXIT_STOPPED)
-        engine.after_commit()
+        trained = self._objects.trained_parameters().values()
+        self.steps_after_stop = StepsAfterStop(self._session, self.recorder, verifier, trained)
+        self.steps_after_stop.begin()
 
     def _commit(self) -> None:
         """Verify, count and report the step that has just ended."""
         engine = self._engine
-        observer = self.observer
-        if self._verifier.needs_record:
-            self._verifier.on_step(observer.record(self._objects.trained_parameters(), engine.ranks), self._advice)
+        observer = self._observer
+        if self.recorder.is_recording:
+            self._verifier.on_step(self.recorder.end(), self._advice)
         engine.advance()
         if engine.ranks.rank == 0:
             self._reporter.add(engine.step, observer.loss, observer.learning_rate)
@@ -261,7 +294,7 @@ class ScriptTraining:
         tracker.begin_update()
         if tracker.commit(step, is_checkpoint=False):
             tracker.program.frames.release_values()
-        for optimizer in self.observer.optimizers:
+        for optimizer in self._observer.optimizers:
             if not any(inner in self._objects.optimizers for inner in optimizers_in(optimizer, set())):
                 tracker.report(
                     [type(optimizer).__name__],
@@ -302,7 +335,7 @@ class ScriptTraining:
         engine.sync.round = 1
         if not self.ending:
             self.ending = ending
-            if self.observer.optimizers or not engine.step:
+            if self._observer.optimizers or not engine.step:
                 self._commit()
             self._tracker.commit(engine.step, is_checkpoint=False)
             self._reporter.flush()

@@ -1,78 +1,95 @@
 """Verifies a resume: the two steps after a checkpoint must be those of the process that wrote it.
 
 One step isn't enough, because a lost scheduler first shows in the second. Those steps run after the checkpoint is
-written, so their records are in a file of their own. A process that stops doesn't make them.
+written, so their records are in a file of their own. A process that stops makes them too; see `stopping.py`.
+
+A difference beyond rounding means that the checkpoint lacks a value, or that the script isn't reproducible. To find out
+which, the script is resumed once more. What differs between these two resumes is excused, and so is whatever is
+computed from it. Any other difference is rejected.
 """
 
 import json
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
-from enum import Enum, auto
-from functools import cached_property
-from typing import Any
+from dataclasses import asdict, dataclass, field
+from typing import Any, NoReturn
 
 import xxhash
 
 from outlast.config.context import remedies
+from outlast.config.context.launch_context import launch_context
 from outlast.core.engine.engine import Engine
+from outlast.core.events import kinds
 from outlast.core.gradients.numerics.host_description import describe_platform
-from outlast.core.gradients.numerics.rounding import is_loss_rounding
-from outlast.core.run_dir.checkpoint_files import NEXT_LOSSES, checkpoint_steps
+from outlast.core.run_dir.checkpoint_files import MAX_NEXT_LOSSES_BYTES, NEXT_LOSSES, checkpoint_steps
 from outlast.errors import UserError
-from outlast.programs.api.resume.resume_verification import COMPUTATION
+from outlast.launch.replicas import start_requests
+from outlast.programs.api.resume.resume_verification import COMPUTATION, DATA
+from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.loops.step_record import (
+    Attempt,
+    Difference,
+    Quantity,
+    StepRecord,
+    compare,
+    has_results,
+    is_bitwise_equal,
+    varying_quantities,
+    with_effects,
+)
+from outlast.programs.migrations.step_records import with_records_by_rank
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import write_atomic
+from outlast.utils.files.own_writes import own_writes
 
 NUM_VERIFIED_STEPS = 2
-_MAX_RECORDS = 32
+_MAX_CHECKPOINTS = 32
 
 
 @dataclass(frozen=True)
-class StepRecord:
-    """What all ranks have observed in a step.
+class RecordedStep:
+    """A step, and what it depends on besides its checkpoint. The file stores these fields.
 
     Attributes:
-        batches: A hash of the items that its loops have got.
-        losses: The `repr` of each loss that was passed to `backward`.
-        rates: The learning rates of each update.
-        weights: A hash of the updated weights.
-        epsilon: The machine epsilon of the lowest precision in its forward passes.
+        ranks: The record of each rank.
+        platform: A hash of the hardware, the number of threads and the libraries' versions.
+        num_workers: The largest number of workers that a loader had, if that is known.
+        allow_change: The launch's setting of that name.
     """
 
-    batches: str
-    losses: Sequence[str]
-    rates: Sequence[float]
-    weights: str
-    epsilon: float
+    ranks: Attempt
+    platform: str
+    num_workers: int | None = None
+    allow_change: Sequence[str] = ()
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any]) -> "RecordedStep":
+        """Return the step for which `asdict` has given some values."""
+        return cls(**{**values, "ranks": [StepRecord(**each) for each in values["ranks"]]})
 
 
-class Difference(Enum):
-    """How a step compares with its record."""
+@dataclass
+class _Check:
+    """The progress of the check of this process's resume.
 
-    NONE = auto()
-    DATA = auto()
-    ROUNDING = auto()
-    COMPUTATION = auto()
+    Attributes:
+        checkpoint_id: The checkpoint.
+        step: Its step.
+        expected: The recorded steps that are yet to be compared.
+        other_resume: The steps of the preceding process, if that has asked for this one in order to compare them.
+        found: This process's steps so far.
+        is_bitwise: Whether those have exactly the recorded results.
+        excused: The quantities in which they have differed beyond rounding, for a known reason.
+    """
 
-
-def compare(recorded: StepRecord, found: StepRecord) -> tuple[Difference, str]:
-    """Return how a step differs from its record, and a clause that describes that."""
-    if recorded.batches != found.batches:
-        return Difference.DATA, "the batch differs"
-    if len(recorded.losses) != len(found.losses) or len(recorded.rates) != len(found.rates):
-        return Difference.COMPUTATION, "the number of backward passes or of updates differs"
-    epsilon = max(recorded.epsilon, found.epsilon)
-    pairs = [
-        *(("learning rate", *pair) for pair in zip(recorded.rates, found.rates, strict=True)),
-        *(("loss", float(old), float(new)) for old, new in zip(recorded.losses, found.losses, strict=True)),
-    ]
-    for name, old, new in pairs:
-        if not is_loss_rounding(old, new, epsilon):
-            return Difference.COMPUTATION, f"the {name} was {old:.8g} before the restart, and is {new:.8g} now"
-    if recorded.weights != found.weights:
-        return Difference.ROUNDING, "the updated weights differ, although the losses agree up to rounding"
-    return Difference.NONE, ""
+    checkpoint_id: str
+    step: int
+    expected: list[RecordedStep]
+    other_resume: Sequence[RecordedStep]
+    found: list[RecordedStep] = field(default_factory=list)
+    is_bitwise: bool = True
+    excused: set[Quantity] = field(default_factory=set)
 
 
 class StepVerifier:
@@ -80,97 +97,235 @@ class StepVerifier:
 
     Args:
         engine: The training's engine.
-        is_enabled: Whether the script is taken to be reproducible.
+        loaders: The script's loaders.
+        is_enabled: Whether to record and compare anything.
     """
 
-    def __init__(self, engine: Engine, is_enabled: bool) -> None:
+    def __init__(self, engine: Engine, loaders: LoaderPositions, is_enabled: bool) -> None:
         self._engine = engine
+        self._loaders = loaders
         self._is_enabled = is_enabled
         self._file = engine.run_dir / NEXT_LOSSES
-        self._recording: dict[str, list[StepRecord]] = {}
+        self._recording: dict[str, list[RecordedStep]] = {}
         """The steps since each checkpoint that has too few, by the checkpoint's id."""
-        self._expected: list[StepRecord] = []
-        self._has_other_platform = False
+        self._check = _Check("", 0, [], [])
+        # This names the libraries that are imported, so every process describes it at the same place of the script.
+        platform = describe_platform(engine.ranks.device, engine.config.training.deterministic)
+        self._platform = engine.ranks.first(xxhash.xxh3_64_hexdigest(repr(platform).encode()))
 
     @property
     def needs_record(self) -> bool:
         """Whether the open step is to be recorded or verified."""
-        return bool(self._recording or self._expected)
+        return bool(self._recording or self._check.expected)
+
+    @property
+    def is_checking(self) -> bool:
+        """Whether the open step is to be verified."""
+        return bool(self._check.expected)
 
     def on_checkpoint(self) -> str:
         """Note that the last step is checkpointed, and return an id for that checkpoint."""
         checkpoint_id = f"{self._engine.step}:{self._engine.events.common['life']}"
         if self._is_enabled:
             self._recording[checkpoint_id] = []
+            # A resume from this checkpoint must not escape the rest of the present check.
+            if self.is_checking and not self._check.excused:
+                self._write()
         return checkpoint_id
 
     def on_resume(self, checkpoint_id: str) -> None:
-        """Look up the steps that have followed a checkpoint. Record them now, unless they are all there."""
+        """Look up the steps that have followed a checkpoint, and begin to record them again."""
         engine = self._engine
-        stored = engine.ranks.first(self._read().get(checkpoint_id)) or {"steps": []}
-        if not self._is_enabled or engine.reproducibility.nondeterminism:
+        stored = engine.ranks.first(self._read().get(checkpoint_id, {}))
+        is_second_resume = launch_context.plan.is_during_launch(stored.get("resumed_at", 0.0))
+        expected = [*map(RecordedStep.from_json, stored.get("records", ()))]
+        other_resume = [*map(RecordedStep.from_json, stored["resumed"])] if is_second_resume else []
+        self._check = _Check(checkpoint_id, engine.step, expected if self._is_enabled else [], other_resume)
+        if not self._is_enabled:
+            self._report("unverified", "the check is turned off")
             return
-        self._expected = [StepRecord(**each) for each in stored["steps"]]
-        self._has_other_platform = engine.ranks.first(stored.get("platform") != self._platform)
-        if not self._expected:
-            engine.log(f"notice: this resume can't be verified, because step {engine.step + 1} wasn't recorded")
-            self._recording[checkpoint_id] = []
+        self._recording[checkpoint_id] = []
+        if not (expected and has_results(expected[0].ranks)):
+            reason = f"the loss of step {engine.step + 1} wasn't recorded"
+            engine.log(f"notice: this resume can't be verified, because {reason}")
+            self._report("unverified", reason)
 
-    def on_step(self, found: StepRecord, advice: Callable[[], str]) -> None:
+    def on_step(self, record: StepRecord, advice: Callable[[], str]) -> None:
         """Verify and record the step that is about to be committed.
 
         Raises:
-            UserError: It has the recorded batch, but differs by more than rounding, for no known reason.
+            UserError: It differs from the recorded one by more than rounding, for no known reason.
         """
-        if self._expected:
-            self._verify(self._expected.pop(0), found, advice)
-        if self._recording:
-            for steps in self._recording.values():
-                steps.append(found)
-            self._write()
-            self._recording = {key: steps for key, steps in self._recording.items() if len(steps) < NUM_VERIFIED_STEPS}
+        found = self._gather(record)
+        if self.is_checking:
+            self._verify(found, advice)
+        self._record([found])
 
-    def _verify(self, recorded: StepRecord, found: StepRecord, advice: Callable[[], str]) -> None:
+    def on_steps_after_stop(self, records: Sequence[StepRecord]) -> None:
+        """Record the steps that this rank has made after a stop's checkpoint. The last may have been cut short."""
+        num_steps = min(self._engine.ranks.all(len(records)))
+        self._record([*map(self._gather, records[:num_steps])])
+
+    def _gather(self, record: StepRecord) -> RecordedStep:
         engine = self._engine
-        step = engine.step + 1
-        difference, text = compare(recorded, found)
-        if difference is Difference.NONE:
-            if not self._expected:
-                engine.log(f"verified the resume: the steps up to {step} have the recorded batches and weights")
+        by_rank = engine.ranks.all([asdict(record), self._loaders.max_workers()])
+        return RecordedStep(
+            ranks=[StepRecord(**values) for values, _ in by_rank],
+            platform=self._platform,
+            num_workers=max(num_workers for _, num_workers in by_rank),
+            allow_change=[*engine.config.checkpoint.allow_change],
+        )
+
+    # Comparing -------------------------------------------------------------------------------------
+
+    def _verify(self, found: RecordedStep, advice: Callable[[], str]) -> None:
+        check = self._check
+        recorded = check.expected.pop(0)
+        check.found.append(found)
+        if is_bitwise_equal(recorded.ranks, found.ranks):
+            if check.is_bitwise:
+                self._report_match(recorded)
             return
-        self._expected = []
-        if difference is Difference.COMPUTATION and not self._is_explained():
-            raise UserError(
-                f"the run in {engine.run_dir} doesn't continue as it would have: in step {step}, the batch is the "
-                f"same, but {text}. {advice()}. Only if you have changed the computation on purpose, pass "
-                f"{remedies.allow_change([COMPUTATION])}; otherwise that trains a wrong model"
-            )
-        engine.reproducibility.note_nondeterminism(f"in step {step} after a resume, {text}", warns=True)
+        differences = compare(recorded.ranks, found.ranks)
+        if not (differences or has_results(recorded.ranks)):
+            return
+        large = {quantity: each for quantity, each in differences.items() if not each.is_rounding}
+        unexplained = large.keys() - self._explained(recorded, found)
+        if unexplained:
+            unexplained -= self._varying(differences)
+        if unexplained:
+            quantity = next(each for each in large if each in unexplained)
+            raise self._rejection(quantity, large[quantity].text, recorded, advice())
+        check.excused |= large.keys()
+        self._report_difference(next(iter(large.values())).text if large else "")
 
-    def _is_explained(self) -> bool:
-        """Return whether something other than a lost value may have changed a step's results."""
+    def _explained(self, recorded: RecordedStep, found: RecordedStep) -> set[Quantity]:
+        """Return the quantities that may differ in the open step although no value is lost."""
+        check = self._check
+        allowed = {name for name in (DATA, COMPUTATION) if self._is_allowed(name, recorded)}
+        if COMPUTATION in allowed or any(step == check.step for step, *_ in self._engine.changes):
+            return {*Quantity}
+        causes = {*check.excused}
+        if check.excused:  # the weights differ already
+            causes.add(Quantity.LOSS)
+        has_other_workers = recorded.num_workers not in (None, found.num_workers)
+        if DATA in allowed or has_other_workers or self._engine.ranks.any(self._loaders.has_unordered_workers()):
+            causes.add(Quantity.DATA)
+        if recorded.platform != found.platform:
+            causes.add(Quantity.LOSS)
+            if any(each.is_data_computed for each in found.ranks):
+                causes.add(Quantity.DATA)
+        explained = with_effects(causes)
+        if not check.is_bitwise:  # the data may be computed from the previous step's results, as a hidden state is
+            explained.add(Quantity.DATA)
+        return explained
+
+    def _is_allowed(self, name: str, recorded: RecordedStep) -> bool:
+        """Return whether the user permits a difference here. A flag that stays in the command does so only once."""
+        allow_change = self._engine.config.checkpoint.allow_change
+        return self._permission(name, recorded) in allow_change or f"{name}:{self._check.step}" in allow_change
+
+    def _permission(self, name: str, recorded: RecordedStep) -> str:
+        """Return the entry of `allow_change` that permits a difference from a recorded step."""
+        return f"{name}:{self._check.step}" if name in recorded.allow_change else name
+
+    def _varying(self, differences: dict[Quantity, Difference]) -> set[Quantity]:
+        """Return what isn't reproducible in the open step. Unless that is known, have the script resumed again."""
+        check = self._check
+        index = len(check.found) - 1
+        if index >= len(check.other_resume):
+            self._resume_again()
+        varying = varying_quantities(differences, check.other_resume[index].ranks, check.found[index].ranks)
+        if causes := [each.name.lower() for each in Quantity if each in varying]:
+            reason = f"the {causes[0]} of step {self._engine.step + 1} differs between two equal resumes"
+            self._engine.reproducibility.note_nondeterminism(reason, warns=True)
+        return with_effects(varying)
+
+    def _resume_again(self) -> NoReturn:
         engine = self._engine
-        is_meant = COMPUTATION in engine.config.checkpoint.allow_change or engine.last_changed_step > 0
-        return is_meant or self._has_other_platform or bool(engine.reproducibility.nondeterminism)
+        check = self._check
+        if engine.ranks.rank == 0:
+            entries = self._read()
+            entries[check.checkpoint_id] |= {"resumed": [*map(asdict, check.found)], "resumed_at": time.time()}
+            self._store(entries)
+        engine.log(
+            f"step {engine.step + 1} differs from its record, so resuming once more, to see whether the script is "
+            "reproducible"
+        )
+        engine.ranks.all(None)  # the launcher ends all ranks at the first request
+        start_requests.request_start({})
+
+    def _rejection(self, quantity: Quantity, text: str, recorded: RecordedStep, advice: str) -> UserError:
+        engine = self._engine
+        name = DATA if quantity is Quantity.DATA else COMPUTATION
+        return UserError(
+            f"the run in {engine.run_dir} doesn't continue as it would have: in step {engine.step + 1}, {text}. "
+            f"{advice}. Only if you have changed the {name} on purpose, pass "
+            f"{remedies.allow_change([self._permission(name, recorded)])}; otherwise that trains a wrong model"
+        )
+
+    def _report_match(self, recorded: RecordedStep) -> None:
+        step = self._engine.step + 1
+        expected = self._check.expected
+        if len(self._check.found) == 1:
+            self._report("bitwise", "")
+        if expected and has_results(expected[0].ranks):
+            return
+        if all(each.weights for each in recorded.ranks):
+            self._engine.log(f"verified the resume: the steps up to {step} have the recorded batches and weights")
+        else:
+            self._engine.log(f"verified the resume: step {step} has the recorded loss")
+
+    def _report_difference(self, text: str) -> None:
+        """Say once that the run continues with other bits. `text` is "" for a difference within rounding."""
+        check = self._check
+        if not check.is_bitwise:
+            return
+        check.is_bitwise = False
+        engine = self._engine
+        reason = f"in step {engine.step + 1} after a resume, {text or 'the results differ within rounding'}"
+        engine.log(f"notice: {reason}, so the run continues, but not bitwise as without faults")
+        engine.reproducibility.note_nondeterminism(reason)
+        self._report("inexact", text or "its results differ within rounding")
+
+    def _report(self, result: kinds.ResumeResult, reason: str) -> None:
+        self._engine.events.emit("resume_check", step=self._check.step, result=result, reason=reason)
+
+    # Recording -------------------------------------------------------------------------------------
+
+    def _record(self, steps: Sequence[RecordedStep]) -> None:
+        if not (self._recording and steps):
+            return
+        for recorded in self._recording.values():
+            recorded += steps[: NUM_VERIFIED_STEPS - len(recorded)]
+        self._write()
+        self._recording = {key: each for key, each in self._recording.items() if len(each) < NUM_VERIFIED_STEPS}
 
     def _write(self) -> None:
-        engine = self._engine
-        if engine.ranks.rank:
+        """Store the records. While a check is under way, the steps that it still expects count as made."""
+        if self._engine.ranks.rank:
             return
-        kept = {str(step) for step in checkpoint_steps(engine.run_dir)}  # most interim checkpoints are gone
-        records = dict(sorted(self._read().items(), key=lambda pair: pair[0].partition(":")[0] in kept)[-_MAX_RECORDS:])
+        check = self._check
+        entries = self._read()
         for checkpoint_id, steps in self._recording.items():
-            records[checkpoint_id] = {"platform": self._platform, "steps": [*map(asdict, steps)]}
-        with suppress(OSError):  # the next checkpoint reports a full disk
-            write_atomic(self._file, json.dumps(records) + "\n")
-        engine.checkpoints.upload_losses()
+            if checkpoint_id != check.checkpoint_id or not check.expected:
+                entries.pop(checkpoint_id, None)  # so that it counts as the newest
+                entries[checkpoint_id] = {"records": [*map(asdict, steps or check.expected)]}
+        self._store(entries)
+        self._engine.checkpoints.upload_losses()
 
-    def _read(self) -> Mapping[str, Any]:
+    def _store(self, entries: Mapping[str, Any]) -> None:
+        """Replace the file with as many of the newest entries as fit."""
+        kept = {str(step) for step in checkpoint_steps(self._engine.run_dir)}  # most interim checkpoints are gone
+        kept.add(str(self._engine.step))  # whose checkpoint may be on its way
+        newest = sorted(entries.items(), key=lambda pair: pair[0].partition(":")[0] in kept)[-_MAX_CHECKPOINTS:]
+        while len(text := json.dumps(dict(newest)) + "\n") > MAX_NEXT_LOSSES_BYTES:
+            del newest[0]
+        with own_writes(), suppress(OSError):  # the next checkpoint reports a full disk
+            write_atomic(self._file, text)
+
+    def _read(self) -> dict[str, Any]:
         with suppress(OSError, ValueError, AttributeError):
-            return {key: record for key, record in bounded_json.load(self._file).items() if record.get("steps")}
+            entries = bounded_json.load(self._file).items()
+            return {key: with_records_by_rank(entry, self._engine.ranks.size) for key, entry in entries}
         return {}
-
-    @cached_property
-    def _platform(self) -> str:
-        platform = describe_platform(self._engine.ranks.device, self._engine.config.training.deterministic)
-        return xxhash.xxh3_64_hexdigest(repr(platform).encode())

@@ -11,6 +11,7 @@ import numpy as np
 from outlast.config.store_urls import training_location
 from outlast.core.events import HEARTBEAT_S, SILENCE_S, describe_outage, kinds
 from outlast.core.events.launch_ends import is_finished, last_failure
+from outlast.core.events.resume_checks import describe_resumes
 from outlast.core.events.skipped_updates import describe_skipped
 from outlast.core.store.store_outage import SILENT_S
 from outlast.launch.console.run_summary import TimeAccount
@@ -130,6 +131,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "damaged": _describe_damage(run),
         "suspect": [suspect.describe(location) for suspect in summary.suspect_steps.suspects()],
         "lost_with_leader": summary.leader_losses.describe(),
+        "resumes": describe_resumes(summary.resume_checks),
         "heard": run.last_event_at,
         "now": now,
     }

@@ -82,7 +82,7 @@ class UpdateReporter:
     def _after_update(self, optimizer: Optimizer, *_: object) -> None:
         request = self._request
         training = self._training
-        if training and training.cursor.is_returning:
+        if training and (training.cursor.is_returning or training.steps_after_stop):
             return
         step = training.step + 1 if training else 0
         if step > request.last_step:

@@ -124,6 +124,7 @@ def _details(status: Mapping[str, Any]) -> dict[str, Any]:
         "lost_s": status["lost_s"],
         "skipped_updates": status["num_skipped"],
         "lost_with_leader": status["lost_with_leader"],
+        "resumes": status["resumes"],
         "last_failure": status["last_failure"],
         "is_stop_requested": bool(status["stop"]),
     }
@@ -167,6 +168,8 @@ def _status_rows(location: RunLocation, status: Mapping[str, Any]) -> Iterator[t
         yield "loss", f"{status['loss']:.4f}"
     if status["skipped"]:
         yield "skipped", status["skipped"]
+    if status["resumes"]:
+        yield "resumes", status["resumes"]
     yield "checkpoint", f"step {save['step']}" if save["step"] else "none"
     if problem := save["store_failed"] or save["failed"]:
         yield "can't save", problem

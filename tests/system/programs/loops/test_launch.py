@@ -9,7 +9,7 @@ from forked import outlast
 from own_loops.forks import PRELUDE
 
 from outlast.core.events import read_events
-from outlast.errors import EXIT_OK, EXIT_REFUSED
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 
 SETUP = """
 model, loader = network(), DataLoader(Noisy(24), 4, shuffle=True)
@@ -78,3 +78,32 @@ def test_several_groups_are_rejected(tmp_path: Path) -> None:
     write(tmp_path, EPOCHS.replace("fault(", "(").replace("range(3)", "range(10**6)"))
     code, out = launch(tmp_path, "--groups=2")
     assert code == EXIT_REFUSED and "only one group can run that, not 2: omit --groups, or port its loop" in out, out
+
+
+STOPPED_WITH_A_LOG = """
+log = open("log", "a", buffering=1)
+for epoch in range(3):
+    for i, x in enumerate(loader):
+        update(x * float(os.environ.get("FACTOR", 1)))
+        print(epoch, i, file=log)
+        fault((epoch, i) == (1, 1), number=signal.SIGTERM)
+finish(model)
+"""
+
+
+def test_a_resume_after_a_stop_is_checked_on_a_new_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path, STOPPED_WITH_A_LOG)
+    store = f"--checkpoint.store={tmp_path}/store"
+    code, out = launch(tmp_path, store)
+    assert code == EXIT_STOPPED and (tmp_path / "host" / "log").read_text().endswith("1 1\n"), out
+
+    monkeypatch.setenv("FACTOR", "2")
+    code, out = launch(tmp_path, store, host="changed")
+    assert code == EXIT_REFUSED and out.count("resuming once more") == 1 and "0 restarts" in out, out
+
+    monkeypatch.delenv("FACTOR")
+    code, out = launch(tmp_path, store, host="second")
+    assert code == EXIT_OK and "resumes: verified, bitwise as without faults" in out and "warning" not in out, out
+    assert (tmp_path / "second" / "result").read_text() == plain_result(tmp_path)
+    assert (tmp_path / "second" / "log").read_text() == (tmp_path / "plain" / "log").read_text()
+    assert "verified, bitwise as without faults" in outlast("status", "store", cwd=tmp_path).stdout

@@ -1,4 +1,4 @@
-"""What a resume of a script with its own loops verifies, tolerates and rejects."""
+"""What a resume of a script with its own loops restores, tolerates and rejects."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -61,7 +61,7 @@ def test_an_unfinished_run_can_be_made_longer(tmp_path: Path) -> None:
         ("for x in loader", "for x in [*loader][::-1]", "which train.py no longer has"),
         ("range(3)", "range(1)", "it had the item 1 there, and has no item now"),
         ("    for x in loader", "    if epoch:\n        continue\n    for x in loader", "has now left that pass"),
-        ("update(x)\n", "update(x, 2.0)\n", "in step 9, the batch is the same, but the loss was"),
+        ("update(x)\n", "update(x, 2.0)\n", "in step 9, the loss was"),
         ("0.01)", "0.02)", "AdamW.lr"),
     ],
 )
@@ -80,31 +80,6 @@ def test_a_rejection_ends_a_script_that_catches_every_exception(tmp_path: Path) 
     script.edit(text.replace("update(x)\n", "update(x, 2.0)\n"))
     outcome = script.run(8)
     assert (outcome.code, outcome.result) == (EXIT_REFUSED, None), outcome.output
-
-
-def test_a_lost_value_is_named_at_once_and_shows_in_the_second_step(tmp_path: Path) -> None:
-    text = EPOCHS.replace("for epoch", "rates = (0.1 / n for n in itertools.count(1))\nfor epoch")
-    script = Script(
-        tmp_path, text.replace("update(x)\n", "update(x)\n        optimizer.param_groups[0]['lr'] = next(rates)\n")
-    )
-    assert "warning: rates has changed, but holds an iterator" in script.run(8, fault_after=2).output
-    script.run(8, fault_after=11)
-    outcome = script.run(8)
-    assert outcome.code == EXIT_REFUSED and "in step 10, the batch is the same, but the learning rate" in outcome.output
-
-
-def test_other_batches_continue_with_one_warning(tmp_path: Path) -> None:
-    text = f"""{SETUP}
-loader.dataset.rows += int.from_bytes(os.urandom(4)) / 2**32
-batches = iter(loader)
-for step in range(5):
-    update(next(batches))
-finish()
-"""
-    script = Script(tmp_path, text)
-    script.run(2, fault_after=4)
-    outcome = script.run(2)
-    assert outcome.code == EXIT_OK and outcome.output.count("warning") == 1 and "the batch differs" in outcome.output
 
 
 OWN_RESUME = f"""{SETUP}

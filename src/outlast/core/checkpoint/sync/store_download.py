@@ -218,7 +218,9 @@ class StoreDownloader:
             found = self._store.fetch(self._run_dir, step, lambda metadata, url=url: validate(metadata, url))
             if not found:
                 with suppress(FileNotFoundError):
-                    losses = RemoteFS(self._store.address).read(checkpoint_files.NEXT_LOSSES, 1 << 20)
+                    losses = RemoteFS(self._store.address).read(
+                        checkpoint_files.NEXT_LOSSES, checkpoint_files.MAX_NEXT_LOSSES_BYTES
+                    )
                     write_atomic(self._run_dir / checkpoint_files.NEXT_LOSSES, losses.decode(errors="replace"))
                 commit = checkpoint_files.read_commit_id(self._run_dir, step)
                 self._emit_event(

@@ -4,11 +4,13 @@ import os
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from outlast.config import Settings
 from outlast.config.context.launch_context import launch_context
 from outlast.errors import StorageError
+from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal, note, note_last_prepared, note_training_start
 from outlast.launch.outputs.names import Namer, path_of
 from outlast.launch.outputs.records import Delete, Finished, Role, Write
@@ -302,13 +304,21 @@ class RankFiles:
 
         ranks.wait_first(write)
 
+    def open_logs(self) -> list[Path]:
+        """Return the program's files that this process holds open, except those that keep their newest contents."""
+        history, paths = self._open_files()
+        return [Path(path) for path in paths if path not in history.unordered and Path(path).exists()]
+
+    @own_writes()
+    def _open_files(self) -> tuple[History, list[str]]:
+        history = self._journal.read()
+        namer = Namer(self._journal)
+        held_names = {namer.name_of(str(path)) for path in files_open_for_writing()}
+        return history, [path for path in history.written if namer.name_of(path) in held_names]
+
     def _flush(self, notes_logs: bool = False) -> None:
         """Flush this process's files, if it holds any of the program's open. That takes a pass over all objects."""
-        with own_writes():
-            history = self._journal.read()
-            namer = Namer(self._journal)
-            held_names = {namer.name_of(str(path)) for path in files_open_for_writing()}
-            paths = [path for path in history.written if namer.name_of(path) in held_names]
+        history, paths = self._open_files()
         if not paths:
             return
         flush_files()

@@ -112,6 +112,14 @@ class LoaderPositions:
         frame = getattr(value, "gi_frame", None) if isinstance(value, Iterator) else None
         return isinstance(value, ObservedIterator) or (frame is not None and MARKER in frame.f_locals)
 
+    def max_workers(self) -> int:
+        """Return the largest number of workers that a loader has."""
+        return max((loader.num_workers for loader in [*self._sources]), default=0)
+
+    def has_unordered_workers(self) -> bool:
+        """Return whether a loader delivers its batches in the order in which its workers finish them."""
+        return any(loader.num_workers > 1 and not loader.in_order for loader in [*self._sources])
+
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Return the positions, and warn of those that a restart can't restore."""
         sources = self._keyed_sources()
