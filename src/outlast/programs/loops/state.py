@@ -6,7 +6,7 @@ positions, because the code on the way there may change them. That code only get
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -51,6 +51,7 @@ class Position:
         rngs: The states of the global RNGs.
         rngs_at_moments: The same at each moment that leads to the position.
         loaders: The state of `LoaderPositions`.
+        iterators: That of `IteratorPositions`.
     """
 
     checkpoint_id: str
@@ -60,6 +61,7 @@ class Position:
     rngs: Mapping[str, Any]
     rngs_at_moments: Mapping[int, Mapping[str, Any]]
     loaders: dict[str, Tensor]
+    iterators: dict[str, Tensor] = field(default_factory=dict)
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`."""

@@ -11,7 +11,7 @@ from outlast.core.gradients.numerics.microbatch_summary import graph_epsilon, lo
 from outlast.core.parallel import Ranks
 from outlast.core.parallel.shards import local
 from outlast.programs.data.batch_contents import hash_without_rounding, tensors_in
-from outlast.programs.loops.module_calls import ModuleCalls
+from outlast.programs.loops.module_calls import ignore_module_calls, report_module_calls
 from outlast.programs.loops.step_record import StepRecord
 from outlast.programs.state.stateful_objects import StatefulObjects
 
@@ -37,7 +37,6 @@ class StepRecorder:
 
     def __init__(self, objects: StatefulObjects) -> None:
         self._objects = objects
-        self._calls = ModuleCalls(self._on_call)
         self.is_recording = False
         self.record = StepRecord()
         self.before_work: Callable[[nn.Module | None], None] = lambda _: None
@@ -52,7 +51,7 @@ class StepRecorder:
         self._gpu_rng = _gpu_rng_state()
         self._sampled = _sampled_parameters([*self._objects.trained_parameters().values()])
         self._weights = [*map(_sampled_weight, self._sampled)]
-        self._calls.begin()
+        report_module_calls(self._on_call)
 
     def end(self) -> StepRecord:
         """Return the record of the step, which has ended."""
@@ -64,7 +63,7 @@ class StepRecorder:
     def close(self) -> None:
         """Stop recording."""
         self.is_recording = False
-        self._calls.end()
+        ignore_module_calls()
 
     def note_item(self, item: Any) -> None:
         """Note an item that the innermost loop has got. What has preceded it, such as an evaluation, doesn't count."""

@@ -20,6 +20,7 @@ from outlast.core.parallel.devices import use_script_device
 from outlast.errors import EXIT_STOPPED
 from outlast.programs.api.adapters.wandb_runs import follow_leader
 from outlast.programs.api.run_settings import run_settings
+from outlast.programs.data.positions.iterator_positions import IteratorPositions
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.diverted_writes import diverting_writes
@@ -64,6 +65,7 @@ class ScriptTraining:
     def __init__(self, nest: Nest, packages: Collection[str], loaders: LoaderPositions) -> None:
         self._nest = nest
         self._loaders = loaders
+        self._iterators = IteratorPositions()
         self._rngs_at_entry = read_rngs()
         self.ending = ""
         self.returned = dict[str, Any]()
@@ -123,6 +125,8 @@ class ScriptTraining:
         if first.weights != present.weights:
             engine.log(restore_numbers(program, first))
         self._has_own_resume = first.weights != present.weights and not first.hides_files
+        self._iterators.load_state_dict(loaded.iterators if loaded else {})
+        self._iterators.find()
         self._moments = Moments(self._tracker, loaded.rngs_at_moments if loaded else {})
         self.cursor = Cursor([*map(str, self._nest)], self, loaded.loops if loaded else ())
         program.frames.release_values()
@@ -145,7 +149,8 @@ class ScriptTraining:
             use_script_device(device, training.deterministic, training.require_deterministic, [self._objects.model])
         )
         stack.enter_context(self._observer.installed())
-        stack.enter_context(assigned(self._loaders, "on_batch", self.recorder.note_batch))
+        stack.enter_context(assigned(self._loaders, "on_batch", self._on_batch))
+        stack.callback(self._iterators.close)
         stack.callback(self.recorder.close)
         stack.enter_context(self._structure.watch())
         stack.callback(self._tracker.close)
@@ -160,12 +165,18 @@ class ScriptTraining:
     def items_of(self, iterable: Any) -> Iterator[Any]:
         """Return the items that the innermost open loop has yet to get from the value of its header."""
         depth = len(self.cursor.positions) - 1
+        if depth and self.cursor.is_resumable:  # the code between two loops may have made new ones
+            self._iterators.find()
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
         self._header_ids[depth] = 0 if is_shared else id(iterable)
         items = self._loaders.iterate(depth, iterable)
         if self._has_own_resume and self.cursor.is_returning:
             items = renumbered(items, self.cursor.positions[-1])
         return self.cursor.seek(items)
+
+    def _on_batch(self, batch: Any) -> None:
+        self.recorder.note_batch(batch)
+        self._iterators.note_loader_read()
 
     def _was_used(self, iterable: Any) -> bool:
         """Return whether an earlier entry into a loop has had the same value in its header, as far as that shows."""
@@ -176,7 +187,9 @@ class ScriptTraining:
 
     def _restores_iterator(self, value: Any) -> bool:
         """Return whether a resume moves an iterator to its position, so that the tracker needn't warn of it."""
-        return id(value) in self._header_ids.values() or self._loaders.restores(value)
+        return (
+            id(value) in self._header_ids.values() or self._loaders.restores(value) or self._iterators.restores(value)
+        )
 
     def wants_moments(self, depth: int) -> bool:
         """Return whether a checkpoint may be needed in the pass that an outer loop begins now."""
@@ -210,6 +223,7 @@ class ScriptTraining:
         loaded = self._state.loaded
         assert loaded is not None
         self._loaders.finish_replay()
+        self._iterators.finish_replay()
         self._muted_output.discard()
         if (files := self._engine.launcher.files) and not self.ending:
             files.arrive_again(self._engine.ranks)
@@ -250,6 +264,7 @@ class ScriptTraining:
         self._begin_step()
 
     def _begin_step(self) -> None:
+        self._iterators.begin_step()
         if self._verifier.needs_record:
             self.recorder.begin()
 
@@ -320,6 +335,7 @@ class ScriptTraining:
             rngs=read_rngs(),
             rngs_at_moments=moments,
             loaders=self._loaders.state_dict(),
+            iterators=self._iterators.state_dict(),
         )
 
     # End -------------------------------------------------------------------------------------------

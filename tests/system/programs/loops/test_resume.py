@@ -253,15 +253,3 @@ finish()
     assert [event["loss"] for event in read_events(script.run_dir) if event["kind"] == "commit"] == [0.75, 2.75]
     line = script.file.read_text().splitlines().index('    assert step < 2 or "FAULT_AFTER" not in os.environ') + 1
     assert f'train.py", line {line}, in <module>' in outcome.output
-
-
-def test_an_iterator_that_outlives_an_epoch_is_named(tmp_path: Path) -> None:
-    text = f"""{SETUP}
-items = iter(torch.randn(9, 4, 4))
-for epoch in range(3):
-    for x in items:
-        update(x)
-        break
-finish(model)
-"""
-    assert "warning: items has changed, but holds an iterator" in Script(tmp_path, text).run().output

@@ -198,9 +198,13 @@ class WorkerSetup:
 
 
 def _load_inputs(inputs: LoaderInputs, values: Values, arguments: tuple[Any, ...]) -> None:
-    """Load a worker's inputs. If a map-style dataset creates a generator on first use, read a sample before that."""
+    """Load a worker's inputs. If a map-style dataset has changed in its worker, read a sample before that.
+
+    On first use, it may create a generator, or shuffle a list and note that it has.
+    """
     kind, _, is_batched, *_ = arguments
-    if kind == _DatasetKind.Map and not inputs.has_all(values):
+    has_changed_numbers = any(isinstance(name, tuple) for name in values)
+    if kind == _DatasetKind.Map and (has_changed_numbers or not inputs.has_all(values)):
         with suppress(Exception):  # 0 may not be one of its keys
             _create_fetcher(*arguments).fetch([0] if is_batched else 0)
     inputs.load(values)

@@ -183,6 +183,11 @@ class DrawLog:
             return function()
         before = now or inputs.read()
         result = function()
+        self.record(number, before, inputs, is_sampler)
+        return result
+
+    def record(self, number: int, before: Values, inputs: LoaderInputs, is_sampler: bool) -> None:
+        """Record a call that has just returned, given the result of `inputs.read()` before it."""
         self.num_calls = number + 1
         entry = {}
         for name, value in inputs.read().items():
@@ -199,7 +204,6 @@ class DrawLog:
         if len(self.entries) > MAX_DRAWS:
             del self.entries[[*self.entries][MAX_DRAWS // 2]]
             self.has_gap = True
-        return result
 
 
 def is_same(a: Any, b: Any) -> bool:

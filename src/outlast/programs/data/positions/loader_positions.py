@@ -47,8 +47,8 @@ class LoaderPositions:
         self._item = 0
         """A serial number of the items that the loops have asked for."""
         self._thread = threading.get_ident()
-        self._in_other_threads = weakref.WeakSet[LoaderPass]()
-        """The passes that can't be stored, because nothing tells how many of their batches have been used."""
+        self._unstored = weakref.WeakSet[LoaderPass]()
+        """The passes that are abandoned, or of which nothing tells how many batches have been used."""
         self._stored: dict[str, Any] | None = None
         self._kept_loaders = weakref.WeakKeyDictionary[ObservedIterator, Any]()
         """The loaders of the iterators that may yet be restored, in case the script drops them."""
@@ -134,7 +134,7 @@ class LoaderPositions:
             if "inputs" in vars(source):
                 records = [source.claimable] if source.claimable else []
                 records += [each.record for each in source.iterators.values() if each.record not in records]
-                records = [record for record in records if record not in self._in_other_threads]
+                records = [record for record in records if record not in self._unstored]
                 orders |= dict.fromkeys(records, source.inputs.copy_orders() if records else {})
                 inputs = source.inputs.read()
                 loaders[key] = {"inputs": inputs, "initial": source.inputs.initial_numbers(), "passes": records}
@@ -201,7 +201,7 @@ class LoaderPositions:
             return 0
         if threading.get_ident() != self._thread:
             self._problems[iterator.record.description, f"is read ahead by another thread, {_INEXACT}"] = None
-            self._in_other_threads.add(iterator.record)
+            self._unstored.add(iterator.record)
             return 0
         active = self._active
         reference = self._generator_of.get(iterator.record) or self._reader_of(outermost_generator(sys._getframe(2)))
@@ -307,9 +307,15 @@ class LoaderPositions:
         generators = [*self._generators.values()]
         # The replay of a loop is enough for a generator that only this loop has read.
         unknown = [each for each in generators if not each.path and (entered.get(each) != 0 or each.is_read_by_body)]
-        for path, generator in suspended_generators().items() if unknown else ():
-            if (reader := generator.gi_frame.f_locals.get(MARKER)) in unknown:
-                reader.name(generator, path)
+        found = suspended_generators() if unknown else {}
+        paths = {generator.gi_frame.f_locals.get(MARKER): path for path, generator in found.items()}
+        for reader in generators:
+            if reader in paths and (reader.path or reader in unknown):
+                reader.name(found[paths[reader]], paths[reader])
+            elif reader.path in found and reader not in entered:  # the script has replaced it, but the tracker holds it
+                self._unstored.update(reader.passes)
+                reader.path = ""
+                del self._generators[id(reader)]
         for reader in unknown:
             if not reader.path and (reader in entered or reader.spans_steps()):
                 problem = f"is wrapped in a generator that no variable of the script leads to, {_INEXACT}"
@@ -346,7 +352,8 @@ class LoaderPositions:
         """Advance the generator that is in a stored one's place, until it has made a given number of reads."""
         assert self._stored is not None
         if (generator := find_generator(stored.path, [each.path for each in self._stored["generators"]])) is None:
-            if stored.spans_steps():
+            # A generator that the script creates later continues the pass, but without its own counters and buffers.
+            if stored.spans_steps() and any(type(each) is int for each in stored.variables.values()):
                 problem = f"was read through {stored.path}, which didn't exist when training resumed. Create it earlier"
                 self.warn(stored.passes[-1].description, problem)
             return

@@ -175,6 +175,19 @@ def summarize_variables(frame: types.FrameType) -> dict[str, Any]:
 
 def suspended_generators() -> dict[str, Any]:
     """Return the generators that the variables on the stack lead to, by path. A path ends with the function's name."""
+    return {
+        f"{path} ({value.__qualname__})": value
+        for path, value in values_on_stack(enters_iterators=True)
+        if isinstance(value, types.GeneratorType) and value.gi_frame and not value.gi_running
+    }
+
+
+def values_on_stack(enters_iterators: bool) -> list[tuple[str, Any]]:
+    """Return the nearest objects that the variables on the stack lead to, with their paths.
+
+    Args:
+        enters_iterators: Whether to search inside built-in iterators too, such as `enumerate`.
+    """
     variables = dict[str, Any]()
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
@@ -193,13 +206,11 @@ def suspended_generators() -> dict[str, Any]:
             return []
         if type(owner).__dictoffset__ and not isinstance(owner, dict):
             return [*getattr(owner, "__dict__", {}).items()]  # a `TypeVar` doesn't expose its dictionary
-        return [*enumerate(gc.get_referents(owner))] if isinstance(owner, Iterator) else children_of(owner)
+        if isinstance(owner, Iterator):
+            return [*enumerate(gc.get_referents(owner))] if enters_iterators else []
+        return children_of(owner)
 
-    return {
-        f"{path.removeprefix('0.')} ({value.__qualname__})": value
-        for path, value in reachable(variables, children=children)
-        if isinstance(value, types.GeneratorType) and value.gi_frame and not value.gi_running
-    }
+    return [(path.removeprefix("0."), value) for path, value in reachable(variables, children=children)]
 
 
 def find_generator(path: str, known_paths: Collection[str]) -> Any | None:
