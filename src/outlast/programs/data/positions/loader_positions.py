@@ -182,6 +182,8 @@ class LoaderPositions:
             records = [record for record in stored["passes"] if record not in replayed]
             if key in sources and sources[key].loader() is not None:
                 self._restore_loader(sources[key], stored, records)
+            elif (key[0], 0) in sources:  # it is an earlier epoch's loader, which something had kept alive
+                continue
             elif any(record.spans_steps and not record.has_ended for record in records):
                 self.warn(key[0], "didn't exist when training resumed, so it starts over. Create it before the loop")
         self._stored = None
