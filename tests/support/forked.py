@@ -65,7 +65,7 @@ PRELOAD = (
 )
 """The modules that commands and ranks import, even lazily. Without preloading, each process would import them."""
 
-_NOT_FORKED = {"outlast.tools.alerts.process"}
+_NOT_FORKED = {"outlast.tools.alerts.process", "outlast.core.store.client.driver_server"}
 """Modules that don't import torch and get a real interpreter. A fork would inherit more than the pipe to its parent."""
 
 OUTLAST = ("-P", "-m", "outlast.cli")

@@ -12,6 +12,7 @@ from tiny_runs import tiny_config
 
 from outlast.core.checkpoint.sync.store_sync import StoreSync
 from outlast.core.run_dir import checkpoint_files
+from outlast.core.store.client.driver_client import helper
 from outlast.launch.helpers.lighthouse import free_port
 from outlast.programs.engine_setup import describe_launcher
 from outlast.trainer.config import Config
@@ -48,6 +49,7 @@ def server() -> Iterator[Any]:
         patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
         s3fs.S3FileSystem.clear_instance_cache()  # a cached client has the port of an earlier module's server
         yield s3_server
+        helper.kill()
         s3_server.stop()
 
 

@@ -13,6 +13,7 @@ import pytest
 from paths import ROOT
 
 import outlast
+from outlast.core.store.client.driver_isolation import allowing_drivers
 from outlast.programs.data.streams.reader import StreamReader
 
 TESTS = f"{ROOT}/tests/"
@@ -61,6 +62,13 @@ def rejecting_processes_and_sleeps() -> Iterator[None]:
 def first_stream_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Act as a process that has already read a stream. outlast checks only the first one, and forks to do so."""
     monkeypatch.setattr(StreamReader, "has_checked", True)
+
+
+@pytest.fixture(autouse=True)
+def drivers_are_allowed() -> Iterator[None]:
+    """Act as a command, which calls a store's driver itself. A rank starts a process for that."""
+    with allowing_drivers():
+        yield
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

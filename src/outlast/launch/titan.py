@@ -20,7 +20,7 @@ from outlast.config.sources.torchtitan_args import (
 )
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UnavailableError
 from outlast.launch.command_line.setting_sources import run_dir_of
-from outlast.launch.helpers.helper_process import module_command
+from outlast.utils.processes.helper_process import module_command
 from outlast.utils.user_program import Program
 
 PRELOAD_TITAN = (

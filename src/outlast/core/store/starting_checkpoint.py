@@ -16,6 +16,7 @@ from typing import Any, Self, cast
 
 import xxhash
 
+from outlast.config.store_urls import is_folder
 from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.core.store.startup_files import DIRECTORY, STARTING_POINT
 from outlast.errors import ConfigError
@@ -71,15 +72,14 @@ class StartingCheckpoint:
         """Copy a checkpoint into an empty directory, unless it is missing or a remote directory. Return its record."""
         if not source:
             return cls()
-        from fsspec.core import url_to_fs
-
         (copy := directory / _COPY).mkdir()
-        (fs, path) = url_to_fs(source)
         destination = copy / Path(os.path.normpath(Path(source).absolute())).name
         if Path(source).is_dir():
             shutil.copytree(source, destination, copy_function=_link_or_copy)
-        elif fs.isfile(path):  # no link, because Lightning may overwrite the file in place
-            fs.get_file(path, str(destination))
+        elif not is_folder(source):
+            _download_if_file(source, destination)
+        elif Path(source).expanduser().is_file():  # no link, because Lightning may overwrite the file in place
+            shutil.copyfile(Path(source).expanduser(), destination)
         files = {str(file.relative_to(copy)): _describe(file) for file in copy.rglob("*") if file.is_file()}
         return cls(source, version_of(source), files)
 
@@ -140,6 +140,17 @@ class StartingCheckpoint:
 def version_of(source: str | None) -> str:
     """Return a value that changes when a local checkpoint is replaced."""
     return str(Path(source).stat().st_mtime_ns) if source and Path(source).exists() else ""
+
+
+def _download_if_file(url: str, destination: Path) -> None:
+    parent, _, name = url.rpartition("/")
+    remote = RemoteFS(parent)
+    try:
+        is_file = remote.size(name) is not None
+    except Exception:  # the framework reports the problem when it loads that URL
+        return
+    if is_file:
+        remote.get(name, destination)
 
 
 def _describe(file: Path) -> tuple[int, str]:

@@ -15,8 +15,8 @@ from outlast.config import Alerts, is_address
 from outlast.errors import ConfigError
 from outlast.launch.console.output_lines import LineSplitter
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.helpers.helper_process import start_helper
 from outlast.utils.messages.credentials import remember_address
+from outlast.utils.processes.helper_process import start_helper
 
 SHUTDOWN_TIMEOUT_S = 20.0
 """Maximum wait for the final alerts at shutdown."""

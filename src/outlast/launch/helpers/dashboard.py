@@ -12,9 +12,9 @@ from outlast.config import host_port
 from outlast.errors import ConfigError
 from outlast.launch.command_line.launch_config import DEFAULT_ADDRESS
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.helpers.helper_process import start_helper
 from outlast.launch.replicas.restart_policy import MAX_FAILURES
 from outlast.utils.host.sockets import family_of, is_loopback
+from outlast.utils.processes.helper_process import start_helper
 from outlast.utils.processes.process_handle import ProcessHandle
 
 TOKEN_ENV = "OUTLAST_PAGE_TOKEN"

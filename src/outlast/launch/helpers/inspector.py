@@ -15,7 +15,7 @@ from typing import Any
 
 from outlast.errors import EXIT_FAILED, ConfigError, UnavailableError
 from outlast.launch.helpers import ipc
-from outlast.launch.helpers.helper_process import start_helper
+from outlast.utils.processes.helper_process import start_helper
 from outlast.utils.processes.parent_death import die_with_parent
 
 

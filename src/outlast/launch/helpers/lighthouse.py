@@ -14,8 +14,8 @@ from outlast.config import FaultToleranceSettings, host_and_port, host_port
 from outlast.config.timeouts import Timeouts
 from outlast.core.replication.lighthouse.gateway_client import GatewayAddress
 from outlast.errors import ConfigError, UnavailableError
-from outlast.launch.helpers.helper_process import start_helper
 from outlast.utils.host.sockets import accepts_connections, listen
+from outlast.utils.processes.helper_process import start_helper
 from outlast.utils.processes.process_handle import ProcessHandle
 
 READY_TIMEOUT_S = 15.0

@@ -44,7 +44,6 @@ from typing import Any, NoReturn
 from outlast.core.network.keys import JobKey
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch.helpers import ipc
-from outlast.launch.helpers.helper_process import module_command
 from outlast.launch.replicas import start_requests
 from outlast.launch.replicas.fork_safety import is_gpu_driver_initialized
 from outlast.launch.replicas.secret_announcements import announce_secrets, announce_variables
@@ -53,6 +52,7 @@ from outlast.utils.messages.credentials import redact_output
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import NoticeAnnouncer
 from outlast.utils.processes import forking
+from outlast.utils.processes.helper_process import module_command
 from outlast.utils.processes.parent_death import die_with_parent
 from outlast.utils.processes.process_handle import start_time
 from outlast.utils.processes.rank_env import STORE_FD

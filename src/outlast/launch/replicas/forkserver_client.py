@@ -10,8 +10,8 @@ from typing import Any
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.rank_plan import RankPlan
 from outlast.launch.helpers import ipc
-from outlast.launch.helpers.helper_process import start_helper
 from outlast.launch.replicas.start_requests import PRELOAD_VARIABLES, Variables
+from outlast.utils.processes.helper_process import start_helper
 
 RANK_MAIN = "outlast.launch.rank.main:main"
 """The entry point of the ranks."""

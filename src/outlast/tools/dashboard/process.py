@@ -8,6 +8,7 @@ import socket
 import sys
 from pathlib import Path
 
+from outlast.core.store.client.driver_isolation import allowing_drivers
 from outlast.launch.helpers.dashboard import TOKEN_ENV
 from outlast.utils.processes.parent_death import die_with_parent
 
@@ -18,7 +19,7 @@ def main(args: list[str]) -> None:
     os.nice(10)  # training has priority
     from outlast.tools.dashboard.server import DashboardApp, serve
 
-    with socket.socket(fileno=int(args[1])) as listener:
+    with socket.socket(fileno=int(args[1])) as listener, allowing_drivers():
         serve(DashboardApp(Path(args[2]), os.environ.pop(TOKEN_ENV, "")), listener).serve_forever()
 
 

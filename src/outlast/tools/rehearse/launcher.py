@@ -15,7 +15,6 @@ from typing import Any
 from outlast.config.context.launch_context import launch_context
 from outlast.core.events import EventTail
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
-from outlast.launch.helpers.helper_process import module_command
 from outlast.launch.script import launch_command
 from outlast.tools.rehearse.observations import Observer
 from outlast.tools.rehearse.request import REQUEST, STATE, VICTIM, RehearsalRequest
@@ -27,6 +26,7 @@ from outlast.tools.replay.processes import POLL_S
 from outlast.tools.replay.session import MIN_STALL_S
 from outlast.utils.messages.formatting import format_duration
 from outlast.utils.processes.entry_point import run_command
+from outlast.utils.processes.helper_process import module_command
 from outlast.utils.processes.parent_death import die_with_parent
 
 _ABORT = signal.SIGRTMIN

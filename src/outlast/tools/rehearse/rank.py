@@ -11,6 +11,7 @@ from typing import Any
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.sources.precedence import Origin
+from outlast.core.store.client.driver_isolation import allowing_drivers
 from outlast.launch.rank import main as rank
 from outlast.tools.rehearse.coordinator import RehearsalCoordinator
 from outlast.tools.rehearse.observations import Observer
@@ -50,7 +51,8 @@ def run_rehearsal(values: dict[str, Any]) -> int:
 
         values = rehearse_own_loops(request, values)
     mirror.enter(str(Path.cwd()))
-    return rank.main(values)
+    with allowing_drivers():  # a helper would escape the mirror and the ban on connections
+        return rank.main(values)
 
 
 def _deny_other_hosts(event: str, args: tuple[Any, ...]) -> None:

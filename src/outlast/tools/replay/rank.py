@@ -26,6 +26,7 @@ from outlast.config.settings import Settings
 from outlast.config.sources.script_options import ScriptOptions
 from outlast.config.sources.script_settings import load_script_settings
 from outlast.config.trainer_entry_points import REPLAY_RANK
+from outlast.core.store.client.driver_isolation import allowing_drivers
 from outlast.launch.rank.script_rank import run_program
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.listing_order import follow_record
@@ -57,10 +58,11 @@ def main(args: list[str]) -> int:
     mirror = Mirror(request.mirror_dir, Path(request.run_dir), request.writable)
     mirror.on_read = partial(_note_if_modified, request, mirror, set())
     mirror.enter(request.directory)
-    if request.program:
-        return _run_script(request)
-    replay_built_in_trainer = pkgutil.resolve_name(REPLAY_RANK)  # by name, because the tools don't import the trainer
-    return replay_built_in_trainer(request)
+    with allowing_drivers():  # a helper would escape the mirror
+        if request.program:
+            return _run_script(request)
+        replay_trainer = pkgutil.resolve_name(REPLAY_RANK)  # by name, because the tools don't import the trainer
+        return replay_trainer(request)
 
 
 def _note_connection(request: ReplayRequest, event: str, args: tuple[Any, ...]) -> None:

@@ -77,7 +77,7 @@ class HubBucket(HfFileSystem):
 
 @contextmanager
 def _without_progress_bars() -> Iterator[None]:
-    """Context manager that disables the library's bars in this thread only, so that the script keeps its own."""
+    """Context manager that disables the library's bars in this thread only, so that downloads keep theirs."""
     _consult_thread()
     _thread.is_quiet = True
     try:

@@ -1,7 +1,8 @@
 """File operations on an fsspec URL or a directory, with a timeout for stalled transfers.
 
 fsspec's drivers find credentials as usual: in the environment, in the cloud tools' config files, or from the instance's
-role. Imports no torch, and imports fsspec lazily.
+role. For a process with a user's code, they run in a helper; see `driver_isolation.py`. Imports no torch, and imports
+fsspec lazily.
 """
 
 import errno
@@ -13,13 +14,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, Concatenate
 
 from outlast.config.store_urls import is_folder, is_hub_bucket
 from outlast.core.store.client import s3_transfer
 from outlast.core.store.client.command_waits import await_store
+from outlast.core.store.client.driver_isolation import needs_helper
 from outlast.core.store.client.retries import backoff, retry
 from outlast.errors import StorageError, UserError
 from outlast.utils.background import run_cancellable
@@ -71,13 +73,67 @@ class _Progress:
     def _record(self, *_: Any, **__: Any) -> None:
         if self._error or self._is_cancelled():  # otherwise an abandoned transfer competes with its retry for the link
             raise CancelledError
+        self.note_progress()
+
+    def note_progress(self) -> None:
+        """Restart the time limit."""
         self._moved_at = time.monotonic()
+
+
+def _uses_driver[**P, T](method: Callable[Concatenate["RemoteFS", P], T]) -> Callable[Concatenate["RemoteFS", P], T]:
+    """Decorator for a method of `RemoteFS`, which runs it in the helper if this process must not call the driver.
+
+    The arguments and the result must be plain values, except for a keyword argument `on_done`.
+    """
+
+    @wraps(method)
+    def call(remote: "RemoteFS", /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if not needs_helper(remote.address):
+            return method(remote, *args, **kwargs)
+        request = partial(_call_in_helper, remote, method.__name__, args, **kwargs)
+        return await_store(remote.address, request, is_transfer="on_done" in kwargs)
+
+    return call
+
+
+def _call_in_helper(
+    remote: "RemoteFS",
+    method: str,
+    args: tuple[Any, ...],
+    on_done: Callable[[str], object] | None = None,
+    **kwargs: Any,
+) -> Any:
+    from outlast.core.store.client.driver_client import Request, helper  # Windows has only commands
+    from outlast.core.store.client.driver_settings import DriverSettings
+
+    settings = DriverSettings.capture(remote.address)
+    request = Request(remote.address, method, args, kwargs, bool(on_done), remote.is_cancelled(), settings)
+    progress = _Progress(remote.is_cancelled)  # watches the helper, which watches the transfer
+
+    def poll() -> bool:
+        progress.note_progress()
+        return remote.is_cancelled()
+
+    def check() -> TimeoutError | None:
+        error = progress.check()
+        if error:
+            helper.kill()
+        return error
+
+    @own_writes()
+    def report_file(name: str) -> None:
+        progress.note_progress()
+        if on_done:
+            on_done(name)
+
+    return run_cancellable(partial(helper.call, request, poll, report_file), check, remote.address)
 
 
 class RemoteFS:
     """File operations under a root URL or directory, through fsspec. Paths are relative to that root.
 
-    Methods raise the driver's own exceptions, which `describe_error` formats as one line.
+    Methods raise the driver's own exceptions or, from the helper, their standard equivalents. `describe_error` formats
+    either as one line.
 
     Args:
         address: An fsspec URL (`s3://bucket/mine`) or a directory.
@@ -88,6 +144,7 @@ class RemoteFS:
         self.address = address.rstrip("/")
         self.is_cancelled = is_cancelled
 
+    @_uses_driver
     def files(self, directory: str | PurePath = "") -> dict[str, int]:
         """Return the size in bytes of every file below a directory, by path relative to the root.
 
@@ -101,6 +158,7 @@ class RemoteFS:
 
         return self._call(list_files)
 
+    @_uses_driver
     def size(self, name: str | PurePath) -> int | None:
         """Return a file's size in bytes, or None if there is no such file."""
         with suppress(FileNotFoundError, NotADirectoryError):
@@ -108,6 +166,7 @@ class RemoteFS:
             return info["size"] if info["type"] == "file" else None
         return None
 
+    @_uses_driver
     def directories(self, directory: str = "") -> list[str]:
         """Return the directories directly in a directory, by path relative to the root.
 
@@ -122,6 +181,7 @@ class RemoteFS:
 
         return self._call(list_directories)
 
+    @_uses_driver
     def check_bucket(self) -> None:
         """Raise `FileNotFoundError` if the bucket or the container doesn't exist."""
 
@@ -133,10 +193,12 @@ class RemoteFS:
         self.files("events")
         self._call(check)
 
+    @_uses_driver
     def read_range(self, name: str, start: int, end: int) -> bytes:
         """Return a file's bytes from one offset up to another."""
         return self._call(lambda fs, root, _: fs.cat_file(f"{root}/{name}", start=start, end=end))
 
+    @_uses_driver
     def read(self, name: str | PurePath, max_bytes: int | None = None) -> bytes:
         """Return the contents of a small file, truncated to `max_bytes` if that is given."""
         return self._call(lambda fs, root, _: _read(fs, f"{root}/{name}", max_bytes))
@@ -150,12 +212,14 @@ class RemoteFS:
 
         `on_done` is called with the name of each complete file, in order, in another thread. A failure ends the call.
         """
-        self._transfer(files, True, on_done)
+        self._transfer(dict(files), True, on_done=on_done)
 
+    @_uses_driver
     def write(self, name: str | PurePath, data: bytes) -> None:
         """Create a small file. In a directory, a kill can leave it incomplete, so use `publish` to replace one."""
         self._call(lambda fs, root, _: fs.pipe_file(f"{root}/{name}", data))
 
+    @_uses_driver
     def publish(self, name: str | PurePath, data: bytes) -> None:
         """Create or replace a file of a few megabytes, which readers see completely or not at all."""
 
@@ -174,6 +238,7 @@ class RemoteFS:
 
         self._call(publish)
 
+    @_uses_driver
     def publish_all(self, files: Mapping[str, bytes]) -> None:
         """Call `publish` for some files in order, or write them with one request if the store has a quota of those."""
         if len(files) > 1 and is_hub_bucket(self.address):
@@ -182,6 +247,7 @@ class RemoteFS:
         for name, data in files.items():
             self.publish(name, data)
 
+    @_uses_driver
     def create(self, name: str | PurePath, data: bytes) -> bool:
         """Write a small file unless it exists.
 
@@ -199,6 +265,7 @@ class RemoteFS:
 
         return self._call(create)
 
+    @_uses_driver
     def has_conditional_writes(self) -> bool:
         """Return whether `create` is atomic across hosts, and a file that is replaced is read back as written."""
 
@@ -225,19 +292,20 @@ class RemoteFS:
         """Download files to local paths, and create their directories. See `put_files`."""
         for file in files.values():
             file.parent.mkdir(parents=True, exist_ok=True)
-        self._transfer(files, False, on_done)
+        self._transfer(dict(files), False, on_done=on_done)
 
     def check_download(self, name: str) -> None:
         """Download a small file with the requests that a large one needs, and check that it arrives unchanged."""
         expected = self.read(name)
         with tempfile.TemporaryDirectory() as directory:
             file = Path(directory, "downloaded")
-            self._transfer({name: file}, False, str, part_bytes=len(expected) // 2 + 1)
+            self._transfer({name: file}, False, on_done=str, part_bytes=len(expected) // 2 + 1)
             if file.read_bytes() != expected:
                 raise OSError(f"{name} has other contents when it is downloaded in parts")
 
+    @_uses_driver
     def _transfer(
-        self, files: Mapping[str, Path], is_upload: bool, on_done: Callable[[str], object], part_bytes: int = 0
+        self, files: dict[str, Path], is_upload: bool, *, on_done: Callable[[str], object], part_bytes: int = 0
     ) -> None:
         pending = dict(files)  # a second attempt skips what the first has completed
 
@@ -259,6 +327,7 @@ class RemoteFS:
 
         self._call(transfer, is_transfer=True)
 
+    @_uses_driver
     def copy(self, name: str | PurePath, to: str | PurePath) -> None:
         """Copy a file within the store, without downloading it."""
 
@@ -275,6 +344,7 @@ class RemoteFS:
 
         self._call(copy, is_transfer=True)
 
+    @_uses_driver
     def remove(self, name: str | PurePath) -> None:
         """Delete a file if it exists, and its directory if that becomes empty."""
 
@@ -293,6 +363,7 @@ class RemoteFS:
     def _open(self) -> tuple[Any, str]:
         import fsspec.core
 
+        assert not needs_helper(self.address), "the method lacks `_uses_driver`"
         if is_folder(self.address):
             return fsspec.filesystem("file", auto_mkdir=True), str(Path(self.address).expanduser().absolute())
         if is_hub_bucket(self.address):
@@ -495,6 +566,21 @@ _PERMANENT_MESSAGES = (
     "Bucket is requester pays",  # gcsfs
     "unable to connect to account for Must provide",  # adlfs, when no account is named
 )
+
+
+def without_driver_types(error: BaseException) -> Exception:
+    """Return a standard exception that this module's functions treat like a driver's, and that needs no import."""
+    if isinstance(error, CancelledError):
+        return CancelledError()
+    bases = (cls for cls in type(error).__mro__ if cls.__module__ == "builtins")
+    kind = next((cls for cls in bases if issubclass(cls, OSError | ImportError) or cls is ValueError), RuntimeError)
+    if isinstance(error, OSError) and type(error) is kind and error.strerror:
+        plain: Any = kind(error.errno, str(error.strerror), error.filename)
+    else:
+        plain = kind(str(error) or type(error).__name__)
+    if isinstance(error, Exception):
+        plain.status_code = 401 if rejects_credentials(error) else _http_status(error)
+    return plain
 
 
 def describe_error(error: Exception) -> str:

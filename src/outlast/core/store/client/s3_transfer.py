@@ -57,7 +57,7 @@ def _delay_if_throttled(response: Any, attempts: int, **_: Any) -> float | None:
     """
     if response is None or response[0].status_code != 429 or attempts >= THROTTLED_ATTEMPTS:
         return None
-    return 1.0 + random.SystemRandom().uniform(0.0, attempts / 2)  # the global generator belongs to the script
+    return 1.0 + random.uniform(0.0, attempts / 2)
 
 
 def _extend_timeout(context: dict[str, Any], **_: Any) -> None:

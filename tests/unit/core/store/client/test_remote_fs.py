@@ -17,6 +17,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from outlast.config.store_urls import check_store
 from outlast.core.store.client import remote_fs as remote_module
+from outlast.core.store.client.driver_isolation import allowing_drivers
 from outlast.core.store.client.remote_fs import RemoteFS, is_permanent
 from outlast.errors import ConfigError
 
@@ -49,7 +50,7 @@ def s3_error(status: int, code: str) -> Any:
 
 @pytest.fixture
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    """Start a server with the empty bucket `remote`, and point the driver at it."""
+    """Start a server with the empty bucket `remote`, and point the driver at it, which runs in this process."""
     s3fs = pytest.importorskip("s3fs", reason="s3fs isn't installed")
     pytest.importorskip("moto.server", reason="moto isn't installed")
     from werkzeug.serving import make_server
@@ -67,7 +68,8 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
     fs.makedirs("remote", exist_ok=True)
     for path in fs.find("remote"):
         fs.rm_file(path)
-    yield app
+    with allowing_drivers():
+        yield app
     s3fs.S3FileSystem.clear_instance_cache()
     server.shutdown()
 

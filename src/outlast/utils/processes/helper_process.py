@@ -1,4 +1,4 @@
-"""Starts the launcher's helper processes, such as the fork server, the lighthouse and the dashboard."""
+"""Starts helper processes, such as the fork server, the lighthouse and the one that runs a store's driver."""
 
 import subprocess
 import sys
