@@ -80,6 +80,10 @@ def _is_in_while_loop(frame: FrameType) -> bool:
     instructions = {each.offset: each for each in dis.get_instructions(frame.f_code)}
     for offset, jump in instructions.items():
         is_loop = "JUMP_BACKWARD" in jump.opname and "NO_INTERRUPT" not in jump.opname
-        if is_loop and jump.argval <= frame.f_lasti <= offset and instructions[jump.argval].opname != "FOR_ITER":
-            return True
+        if is_loop and instructions[jump.argval].opname != "FOR_ITER":
+            # Lines are compared, because the instructions of an `except` block in the loop follow all others.
+            body = (each for position, each in instructions.items() if jump.argval <= position <= offset)
+            lines = [each.line_number for each in body if each.line_number]
+            if lines and min(lines) <= frame.f_lineno <= max(lines):
+                return True
     return False
