@@ -28,13 +28,15 @@ CONSTANTS = {
     "A checkpoint's manifest": "utils/files/bounded_json.py:MAX_BYTES",
     "Nesting of `state.json`": "core/run_dir/checkpoint_files.py:MAX_METADATA_DEPTH",
     "A heal's manifest": "core/replication/transfer/client.py:_MAX_MANIFEST",
-    "Tracked objects": "programs/state/tracking/snapshot.py:MAX_OBJECTS",
-    "Examined items of a collection": "programs/state/tracking/snapshot.py:MAX_INSPECTED_ITEMS",
-    "Fields of a collection's records": "programs/state/tracking/snapshot.py:MAX_FIELDS",
-    "A tracked array or CPU tensor": "programs/state/tracking/snapshot.py:MAX_HASHED_BYTES",
-    "Such larger arrays together": "programs/state/tracking/snapshot.py:MAX_LARGE_BYTES",
-    "New values in one variable; a tensor counts as 20": "programs/state/tracking/records.py:MAX_VALUES",
-    "Changed arrays of one dataset": "programs/state/tracking/program.py:MAX_DATASET_BYTES",
+    "Items of a tracked collection that are compared one by one": (
+        "programs/state/tracking/snapshot.py:MAX_INSPECTED_ITEMS"
+    ),
+    "The same for nested collections together": "programs/state/tracking/snapshot.py:_MAX_NESTED_ITEMS",
+    "A tracked array or CPU tensor that is always hashed whole": "programs/state/tracking/snapshot.py:MAX_HASHED_BYTES",
+    "Objects that are compared around code that is repeated or runs out of turn": (
+        "programs/state/tracking/snapshot.py:MAX_OBJECTS"
+    ),
+    "Fields of a collection's records that are compared there": "programs/state/tracking/snapshot.py:MAX_FIELDS",
     "The main process's values together": "programs/state/tracking/main_values.py:MAX_BYTES",
     "Objects that are watched for such values": "programs/state/tracking/change_probe.py:MAX_WATCHED",
     "Side effects of a Lightning batch": "lightning/step/batch_effects.py:MAX_BYTES",

@@ -54,7 +54,7 @@ class ProgramWatch(Watch):
 
     def _read_large_arrays(self) -> None:
         if self._reads_large_arrays:
-            self._tracked.compare_large_arrays()
+            self._tracked.compare_completely()
 
     def _read_variables(self) -> None:
         self._program.read_frames()

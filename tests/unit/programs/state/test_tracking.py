@@ -459,8 +459,8 @@ def test_a_generator_that_first_draws_in_an_open_step_is_exported_as_it_was_comm
 
 def test_large_arrays_are_hashed_only_for_the_start_and_for_checkpoints_if_that_is_slow(tmp_path, monkeypatch):
     lines = {"setup": "visits = np.zeros(2_200_000)", "update": "visits[1] += step == 7", "result": "int(visits[1])"}
-    calls, compare = [], Snapshot.compare_large_arrays
-    monkeypatch.setattr(Snapshot, "compare_large_arrays", lambda snapshot: calls.append(compare(snapshot)))
+    calls, compare = [], Snapshot.compare_completely
+    monkeypatch.setattr(Snapshot, "compare_completely", lambda snapshot: calls.append(compare(snapshot)))
     monkeypatch.setattr("outlast.programs.state.tracking.tracker._HASHING_SHARE", 1e-12)
     train_until(tmp_path, lines, 8)
     assert len(calls) == 4, "when the loop begins, after steps 1 and 2, and for the checkpoint"

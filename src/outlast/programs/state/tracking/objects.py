@@ -1,6 +1,7 @@
 """Which objects are inspected, and how their members are read and written. Reading never calls user code."""
 
 import argparse
+import array
 import ctypes
 import dataclasses
 import datetime
@@ -177,6 +178,8 @@ class Scope:
     def members(self, value: Any, kind: Kind) -> dict[Any, Any]:
         """Return the items of a dictionary, the variables of a frame, or the attributes of an object."""
         cls = type(value)
+        if kind is Kind.DICT and cls is dict:
+            return value.copy()
         if kind is Kind.DICT:
             base: Any = next(base for base in (OrderedDict, *DICTS) if issubclass(cls, base))
             return dict(base.items(value))
@@ -228,6 +231,7 @@ class Scope:
     def _function_members(self, function: types.FunctionType) -> dict[str, Any]:
         """Return a function's default arguments and closure cells, and its globals if they are the user's."""
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+        cells.pop("__classdict__", None)  # through which annotations see their class, whose variables are inspected
         found: dict[str, Any] = {"__defaults__": function.__defaults__, **cells}
         if self.is_users(function.__globals__.get("__name__")):
             found["__globals__"] = function.__globals__
@@ -293,6 +297,11 @@ def c_memory(value: Any) -> memoryview | None:
     if not is_described or re.search(r"[PzZOX&]", codes):
         return None
     return memoryview((ctypes.c_ubyte * ctypes.sizeof(value)).from_buffer(value)).cast("B")
+
+
+def raw_memory(value: Any) -> memoryview | None:
+    """Return the bytes of a `bytearray`, an `array.array`, or an object that has `c_memory`."""
+    return memoryview(value).cast("B") if type(value) in (bytearray, array.array) else c_memory(value)
 
 
 def is_table(value: Any) -> bool:

@@ -5,7 +5,6 @@ import dataclasses
 import itertools
 import sys
 import types
-from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -25,12 +24,9 @@ from outlast.programs.state.tracking.frames import Frames
 from outlast.programs.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
 from outlast.programs.state.tracking.ownership import ClockReadings, is_listed, prefixes
 from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record, RecordReader, RecordWriter, secret_members
-from outlast.programs.state.tracking.snapshot import Change, Entry, Limits, Snapshot, array_hash, is_readable
+from outlast.programs.state.tracking.snapshot import COMPLETE, Change, Entry, Limits, Snapshot, array_hash, is_readable
 from outlast.utils.messages import credentials
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
-
-MAX_DATASET_BYTES = 256 << 20
-"""The most bytes of tensors and arrays that are stored for one dataset. More is probably a cache of its samples."""
 
 
 class TrackedProgram:
@@ -85,7 +81,6 @@ class TrackedProgram:
         self.step = 0
         self.lacking_secrets = set[str]()
         self._listed = set[str]()
-        self._unstored = dict[object, Record]()
         self.release()
 
     def release(self) -> None:
@@ -121,7 +116,7 @@ class TrackedProgram:
         scope.filters = {**scope.filters, types.FunctionType: lambda f, name: not self.frames.has_cell(f, name)}
         self.read_frames()
         self.frames.globals |= {f"module {name}": variables for name, variables in self.frames.new_modules().items()}
-        self.initial = self.snapshot(self._before_load)
+        self.initial = self.snapshot(self._before_load, COMPLETE)
         saved = set(map(id, self._saved().values()))
         shared = self.shared_storages()
         credentials.remember_process()
@@ -273,7 +268,7 @@ class TrackedProgram:
         return all(dict.get(entry.value, key, MISSING) is value for key, value in entry.contents.items())
 
     def write(self, changes: Sequence[Change], at: Snapshot | None = None) -> list[Record]:
-        """Return the records of some changes. A value that has been too large once isn't encoded again."""
+        """Return the records of some changes."""
         return self._write(changes, self._saved() if changes else {}, at)
 
     def write_apart(
@@ -285,20 +280,7 @@ class TrackedProgram:
 
     def _write(self, changes: Sequence[Change], saved: Mapping[str, Any], at: Snapshot | None) -> list[Record]:
         writer = RecordWriter(self.initial, saved, self.clocks, at, self._verified)
-        written = iter(writer.write_all([c for c in changes if c.subject not in self._unstored]))
-        sizes = Counter[str]()
-        pairs = [(change, self._unstored.get(change.subject) or next(written)) for change in changes]
-        too_large = set[str]()
-        for change, record in pairs:
-            sizes[change.dataset] += sum(t.numel() * t.itemsize for t in record.tensors)
-            if not record.text and change.entry.kind not in (Kind.ITERATOR, Kind.OPAQUE):
-                self._unstored[change.subject] = record
-                too_large.add(change.dataset)
-        too_large |= {name for name, size in sizes.items() if size > MAX_DATASET_BYTES}
-        for change in changes:  # a part of a cache would mark samples as present that aren't
-            if change.dataset and change.dataset in too_large and type(change.value) not in (int, float):
-                self._unstored[change.subject] = Record.unstored(change, "is part of very large changes to a dataset")
-        pairs = [(change, self._unstored.get(change.subject, record)) for change, record in pairs]
+        pairs = zip(changes, writer.write_all(changes), strict=True)
         return [_left_to_process(r) if self._is_made_on_demand(c, r) else r for c, r in pairs]
 
     def _is_made_on_demand(self, change: Change, record: Record) -> bool:
@@ -359,7 +341,8 @@ def reachable_entries(scope: Scope) -> list[Entry]:
     """Return the objects that the variables on the stack lead to, the nearest first, without copying any tensor."""
     frames = Frames(scope)
     frames.read(ignored=())
-    return [*Snapshot(frames.mirrors | frames.globals, scope, Limits(elements=0, hashed_bytes=None)).entries.values()]
+    limits = COMPLETE._replace(elements=0, hashed_bytes=None)
+    return [*Snapshot(frames.mirrors | frames.globals, scope, limits).entries.values()]
 
 
 def _may_omit_state(o: Any) -> bool:

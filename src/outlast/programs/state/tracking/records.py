@@ -10,6 +10,7 @@ A value is a JSON scalar, or a list that begins with a tag. These tags are added
 - `new`, `same`: the first mention of a mutable object, and a later one.
 - `secret`: a string that `credentials.conceal` has changed.
 - `keep`: something that can't be stored, of which each process has its own.
+- `columns`: a long collection, whose items are stored as `columns` describes.
 
 `record_types` has the tags of further types.
 """
@@ -18,9 +19,10 @@ import dataclasses
 import json
 import sys
 import weakref
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
+from itertools import chain
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -36,12 +38,21 @@ from outlast.core.checkpoint.serialization import flatten, memory_of
 from outlast.core.parallel.devices import encode_device
 from outlast.errors import UserError
 from outlast.programs.state.tensor_inventory import has_own_tensors
-from outlast.programs.state.tracking import record_types
-from outlast.programs.state.tracking.objects import MISSING, Kind, assign, attributes, fill, holds_resource
+from outlast.programs.state.tracking import columns, record_types
+from outlast.programs.state.tracking.objects import (
+    MISSING,
+    Kind,
+    assign,
+    attributes,
+    fill,
+    holds_resource,
+    kind_of_class,
+)
 from outlast.programs.state.tracking.ownership import ClockReadings
 from outlast.programs.state.tracking.record_types import DECODERS, KEEP, SUBCLASSED, Place, is_blank, standard_base
 from outlast.programs.state.tracking.snapshot import (
     KEYED,
+    MAX_HASHED_BYTES,
     Change,
     Entry,
     Snapshot,
@@ -64,12 +75,16 @@ from outlast.programs.state.value_encoding import (
 from outlast.utils.messages import credentials
 from outlast.utils.stored_types import SCALARS
 
-MAX_VALUES = 1_000_000
-"""The most values that are stored for one variable or attribute. A tensor counts as 20."""
 ITERATOR = "holds an iterator"
 SECRET = "holds a credential"
 _MAX_SETTINGS = 256
 """A dictionary with more items is data, such as a vocabulary, whose keys don't name credentials."""
+_MIN_REORDERED = 500_000
+"""From this length on, even a list of numbers or strings is stored as a permutation of its initial items."""
+_MUTABLE = ("list", "deque", "set", "dict", "OrderedDict", "defaultdict")
+_ALWAYS_REBUILT = frozenset({list, deque, set, dict, np.ndarray, Tensor})
+_Mention = tuple[Any, list[Any], dict[Kind, str]]
+"""A new object, what refers to it, and the problems in it."""
 
 
 class Record(NamedTuple):
@@ -104,12 +119,8 @@ class Record(NamedTuple):
 
     def digest(self) -> str:
         """Return a short hash of the value."""
-        hashes = [array_hash(t, 0) for t in self.tensors if not isinstance(t, DTensor)]
+        hashes = [array_hash(t, MAX_HASHED_BYTES * t.is_cpu) for t in self.tensors if not isinstance(t, DTensor)]
         return xxhash.xxh32_hexdigest(f"{self.text}{hashes}".encode())
-
-
-class TooLarge(Exception):
-    """A value has more parts than are stored."""
 
 
 class _NamedSecret(NamedTuple):
@@ -176,7 +187,10 @@ class RecordWriter(_References, Encoder):
         self._clocks = clocks
         self._verified = verified
         credentials.remember_process()
-        self._earlier: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
+        self._earlier = dict[int, _Mention]()
+        self._in_columns = list[tuple[str, dict[int, int]]]()
+        """For each record that has columns, its name and the numbers of their mutable items, by id."""
+        self._kept_alive = list[Sequence[Any]]()
         self._originals: dict[tuple[str, int], Any] = {}
         self._trial = TrialReader(snapshot, saved, self._originals)
         self._num_mentioned = Counter[str]()
@@ -189,6 +203,7 @@ class RecordWriter(_References, Encoder):
             return records
         self._num_mentioned = Counter[str]()
         self._earlier = {}
+        self._in_columns = []
         return [*map(self.write, changes)]
 
     def write(self, change: Change) -> Record:
@@ -208,17 +223,18 @@ class RecordWriter(_References, Encoder):
                 plain = self.encode((len(entry.contents), value))
             elif entry.kind is Kind.SEQUENCE:
                 action, plain = "reorder", self.encode(_reordered(entry.contents if action == "fill" else (), value))
-            elif entry.kind is Kind.DICT and change.key is MISSING:
-                plain = self.encode(dict(value))
+            elif entry.kind in (Kind.DICT, Kind.SET) and change.key is MISSING:
+                plain = self.encode(dict(value) if entry.kind is Kind.DICT else set(value))
                 action = "fill"
             else:
                 plain = self._member(self._name, value, change.old)
             action = "buffer" if change.key in attributes(entry.value).get("_buffers", ()) else action
             text = "" if value is MISSING else json.dumps([path, action, plain])
             self._earlier |= self._seen
-        except (TooLarge, RecursionError):
-            self._problems = {Kind.VALUE: f"has more than {MAX_VALUES:,} values"}
+        except RecursionError:
+            self._problems = {Kind.VALUE: "is nested too deeply"}
             self.tensors = []
+            self._numbers.clear()
         problem = self._problems.get(Kind.ITERATOR) or next(iter(self._problems.values()), "")
         if text and not problem and self._seen and (problem := self._round_trip(change, text)):
             self._problems[Kind.OPAQUE] = problem
@@ -231,14 +247,18 @@ class RecordWriter(_References, Encoder):
         self._problems = dict[Kind, str]()
         self.tensors = []
         self._name = name
-        self._count = 0
-        self._seen: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
+        self._seen = dict[int, _Mention]()
+        self._numbers = dict[int, int]()
+        self._has_columns = False
         self._is_history = is_history
 
     def _round_trip(self, change: Change, text: str) -> str:
         """Decode a value whose name has new types, as a restarted process would. Return what is wrong, if anything."""
         name = change.entry.name if change.entry.kind is Kind.DICT else self._name
-        if (key := (name, frozenset(type(value) for value, *_ in self._seen.values()))) not in self._verified:
+        key = name, frozenset(type(value) for value, *_ in self._seen.values())
+        if self._has_columns and key[1] <= _ALWAYS_REBUILT:
+            return ""
+        if key not in self._verified:
             lost = self._trial.first_lost(change, json.loads(text)[2], self.tensors)
             self._verified[key] = "" if lost is MISSING else f"holds an object of type {type(lost).__name__}"
         return self._verified[key]
@@ -280,6 +300,10 @@ class RecordWriter(_References, Encoder):
         if seen := self._seen.get(id(value)) or self._earlier.get(id(value)):
             self._problems |= seen[2]
             return seen[1]
+        for name, numbers in self._in_columns:
+            if id(value) in numbers:
+                self._originals[name, numbers[id(value)]] = value
+                return ["same", name, numbers[id(value)]]
         kind = self.snapshot.scope.kind_of(value)
         kind = Kind.RESOURCE if kind is Kind.OBJECT and self._is_resource(value) else kind
         outer, self._problems = self._problems, {}
@@ -331,7 +355,6 @@ class RecordWriter(_References, Encoder):
         contents = self.snapshot.view(value, self._at, kind).contents
         if contents is None or kind is Kind.VARIABLES:
             raise UnsupportedValue
-        self._spend(1 if kind is Kind.GENERATOR else len(contents))
         for key, secret in secret_members(kind, contents):
             credentials.remember(name := f"{self._name}.{key}", secret, is_initial=False)
             if kind is Kind.DICT:  # an object's attributes are encoded with their names
@@ -344,6 +367,8 @@ class RecordWriter(_References, Encoder):
             return record_types.encode_with_factory(self, value, contents)
         if kind is not Kind.OBJECT:
             head, parts = split(value, contents)
+            if len(contents) >= columns.MIN_LENGTH and head[0] != "derived":
+                return self._columns(head, contents)
             return [*head, [*map(self.encode, parts)]]
         if cls.__module__ in ("builtins", "functools") or isinstance(value, type):
             raise UnsupportedValue
@@ -352,6 +377,53 @@ class RecordWriter(_References, Encoder):
             return record_types.encode_object(self, value, contents | hidden, can_create=True)
         self._unsupported(value, kind)
         return record_types.encode_object(self, value, contents, can_create=False)
+
+    def _columns(self, head: Sequence[Any], contents: Any) -> list[Any]:
+        """Return a long collection with a column of its items, or one of its keys and one of its values."""
+        self._has_columns = True
+        encoder = columns.ColumnEncoder(self)
+        if isinstance(contents, dict):
+            return ["columns", head, [encoder.encode([*contents]), encoder.encode([*contents.values()])]]
+        column = encoder.encode(contents if type(contents) is list else [*contents])
+        # In the ordinary form, the items may update those that the loading process has at their places.
+        return [*head, column[1]] if column[0] == "each" else ["columns", head, [column]]
+
+    def known_ids(self, ids: Mapping[int, Any]) -> set[int]:
+        """Return those of some objects that are stored as references, or with their contents in the later snapshot."""
+        later = self._at.entries if self._at else {}
+        in_columns = (numbers for _, numbers in self._in_columns)
+        groups = (self._saved_names, self.snapshot.entries, later, self._seen, self._earlier, *in_columns)
+        return {key for group in groups for key in ids.keys() & group.keys()}
+
+    def next_number(self) -> int:
+        """Return the number that the next new object gets."""
+        return self._num_mentioned[self._name]
+
+    def add_numbers(self, numbers: dict[int, int], items: Sequence[Any]) -> None:
+        """Note that a column has some new objects, with consecutive numbers from `next_number` on, by id."""
+        self._num_mentioned[self._name] += len(numbers)
+        self._kept_alive.append(items)
+        if self._numbers:
+            self._numbers |= numbers
+        else:
+            self._numbers = numbers
+            self._in_columns.append((self._name, numbers))
+
+    def has_saved_id(self, numbers: Sequence[int]) -> bool:
+        """Return whether one of some integers is the `id()` of an object of the training state."""
+        return not self._saved_names.keys().isdisjoint(numbers)
+
+    def has_own_memory(self, array: Any) -> bool:
+        """Return whether a tensor or array overlaps none that is stored, or that every process has."""
+        return self._memory.base_of(array) is None
+
+    def is_plain_record(self, value: Any) -> bool:
+        """Return whether all instances of an object's class are described by their `__dict__`."""
+        cls = type(value)
+        is_users = self.snapshot.scope.is_users(cls.__module__) and not issubclass(cls, (*self.snapshot.scope.filters,))
+        has_other_state = any(vars(base).get("__slots__") for base in cls.__mro__) or not cls.__dictoffset__
+        is_helper = kind_of_class(cls) or callable(value) or hasattr(cls, "state_dict") or hasattr(cls, "__setstate__")
+        return is_users and not (has_other_state or is_helper) and self.can_create(cls)
 
     def _can_recreate(self, value: Any, hidden: Mapping[str, Any]) -> bool:
         """Return whether decoding may build a complete copy of an object, which includes the `hidden` attributes."""
@@ -368,6 +440,7 @@ class RecordWriter(_References, Encoder):
         trial = RecordWriter(self.snapshot, self._saved, self._clocks, self._at, self._verified)
         trial._begin_record(self._name, is_history=True)
         trial._earlier = self._earlier | self._seen
+        trial._in_columns = [*self._in_columns]
         for each in members.values():
             trial.encode(each)
         return not trial._problems
@@ -399,7 +472,6 @@ class RecordWriter(_References, Encoder):
 
     def encode_elements(self, value: Any) -> Any:
         """Return the elements of a tensor or array as JSON."""
-        self._spend(20)
         if isinstance(value, np.ndarray):
             if value.size <= MAX_INLINE_ELEMENTS or value.dtype.kind not in "biuf":
                 return Encoder.encode(self, value)
@@ -415,11 +487,6 @@ class RecordWriter(_References, Encoder):
         dense = {name: t for name, t in self._saved.items() if isinstance(t, Tensor) and t.layout is torch.strided}
         return {memory_of(t.detach()): name for name, t in dense.items() if t.numel()}
 
-    def _spend(self, count: int) -> None:
-        self._count += count
-        if self._count > MAX_VALUES:
-            raise TooLarge
-
 
 class RecordReader(_References):
     """Applies records to this process's objects. See `RecordWriter` for the arguments."""
@@ -428,6 +495,7 @@ class RecordReader(_References):
         super().__init__(snapshot, saved)
         self._decoded = dict[tuple[str, int], Any]()
         self._used = set[int]()
+        self._referred_to = set[int]()
         self.factories: list[Any] = []
         """The factories of the default dictionaries that enclose the value which is being decoded."""
         self.lacking_secrets = set[str]()
@@ -437,6 +505,10 @@ class RecordReader(_References):
         """Return whether an object already stands for a decoded value."""
         return id(value) in self._used
 
+    def on_created(self, first_number: int, items: Sequence[Any]) -> None:
+        """Note the mutable items of a column, to which other values may refer."""
+        self._decoded.update(((self._name, number), item) for number, item in enumerate(items, first_number))
+
     def apply(self, record: Record) -> bool:
         """Make a recorded change. Return False if this process lacks the object, or a part that isn't stored."""
         self._name = record.name
@@ -444,7 +516,8 @@ class RecordReader(_References):
         path, action, plain = json.loads(record.text)
         try:
             *path, key = (*self.decode(path), *([] if action in ("set", "buffer", "delete") else [MISSING]))
-            if not (entry := self.snapshot.entries.get(id(self.snapshot.resolve(path)))):
+            entry = self.snapshot.entry_of(self.snapshot.resolve(path))
+            if entry.kind is Kind.VALUE or entry.value is MISSING:
                 return False
             self._apply(entry, action, key, plain)
         except (UnsupportedValue, UserError, LookupError, TypeError, ValueError, AttributeError):  # an edited program
@@ -490,6 +563,7 @@ class RecordReader(_References):
                 self._used.add(id(value))
                 return value
             case ["same", name, number]:
+                self._referred_to.add(id(self._decoded[name, number]))
                 return self._decoded[name, number]
             case ["initial", path] if (value := self.snapshot.resolve([*map(self.decode, path)])) is not MISSING:
                 return value
@@ -503,8 +577,13 @@ class RecordReader(_References):
                 raise UnsupportedValue
             case [str(tag), *fields] if tag in DECODERS:
                 return DECODERS[tag](self, Place(present, is_new, is_free, created), *fields)
+            case ["columns", head, encoded]:
+                return self._collection(
+                    head, lambda: self._interleaved(encoded), Place(present, is_new, is_free, created)
+                )
             case [*head, list(items)]:
-                return self._collection(head, items, present, is_free)
+                place = Place(present, is_new, is_free, created)
+                return self._collection(head, lambda: self._parts(items, present), place)
             case _:
                 value = self._decoder.decode(plain)
                 if isinstance(present, DTensor) and type(value) is Tensor:  # saved by an unsharded group
@@ -518,19 +597,35 @@ class RecordReader(_References):
         self.lacking_secrets.add(self._name)
         return present if type(present) is str and credentials.has_secret(present) else text
 
-    def _collection(self, head: Sequence[Any], items: Sequence[Any], present: Any, is_free: bool) -> Any:
-        is_ordered = isinstance(present, list | tuple | dict)
-        own = [p for item in present.items() for p in item] if isinstance(present, dict) else present
-        own = [*own] if is_ordered else []
-        parts = [self.decode(item, own[i] if i < len(own) else MISSING) for i, item in enumerate(items)]
-        if type(value := assemble(head, parts)) is not type(present) or not is_free:
-            return value
-        if isinstance(present, list | dict | set) and is_blank(present):
+    def _interleaved(self, encoded: Sequence[columns.Column]) -> list[Any]:
+        return [*chain.from_iterable(zip(*[columns.decode_column(self, each) for each in encoded], strict=True))]
+
+    def _parts(self, items: Sequence[Any], present: Any) -> list[Any]:
+        own = _ordered_parts(present)
+        return [self.decode(item, own[i] if i < len(own) else MISSING) for i, item in enumerate(items)]
+
+    def _collection(self, head: Sequence[Any], decode_parts: Callable[[], list[Any]], place: Place) -> Any:
+        """Rebuild a collection. A mutable one is created before its parts, because they may refer to it."""
+        present = place.present
+        is_reused = place.is_free and isinstance(present, list | dict | set) and is_blank(present)
+        empty = assemble(head, []) if head[0] in _MUTABLE else None
+        if empty is not None:
+            place.on_created(present if is_reused and type(empty) is type(present) else empty)
+        value = assemble(head, parts := decode_parts())
+        if type(value) is type(present) and is_reused:
             fill(present, value)
             attributes(present).update(attributes(value))
             return present
-        is_comparable = is_ordered and head[0] != "derived"  # whose parts are its contents and its attributes
-        return present if is_comparable and len(own) == len(parts) and all(map(is_same, own, parts)) else value
+        # The parts of a derived collection are its contents and its attributes.
+        is_comparable = place.is_free and isinstance(present, list | tuple | dict) and head[0] != "derived"
+        if is_comparable and type(value) is type(present) and id(empty) not in self._referred_to:
+            own = _ordered_parts(present)
+            if len(own) == len(parts) and all(map(is_same, own, parts)):
+                return present
+        if empty is None:
+            return value
+        fill(empty, value)
+        return empty
 
 
 class TrialReader(RecordReader):
@@ -576,6 +671,13 @@ class TrialReader(RecordReader):
                 return super().decode(plain, present, created)
 
 
+def _ordered_parts(value: Any) -> list[Any]:
+    """Return the items of a list or a tuple, the keys and values of a dictionary, and nothing for another value."""
+    if isinstance(value, dict):
+        return [*chain.from_iterable(value.items())]
+    return [*value] if isinstance(value, list | tuple) else []
+
+
 def _subpackage(module: str) -> str:
     return module.rpartition(".")[0] or module
 
@@ -599,7 +701,7 @@ def secret_members(kind: Kind, contents: Any) -> list[tuple[str, str]]:
 
 def _reordered(initial: Sequence[Any] | None, items: Sequence[Any]) -> tuple[np.ndarray, list[Any]]:
     """Return each item's initial position or -1, and the new items, so that shuffled samples aren't stored."""
-    if not initial or (len(items) < MAX_VALUES // 2 and SCALARS.issuperset(map(type, items))):
+    if not initial or (len(items) < _MIN_REORDERED and SCALARS.issuperset(map(type, items))):
         return np.full(len(items), -1, np.int8), [*items]
     old, new = (np.fromiter(map(id, each), np.int64, len(each)) for each in (initial, items))
     order = old.argsort(kind="stable")

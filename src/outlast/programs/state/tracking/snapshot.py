@@ -1,12 +1,12 @@
 """Snapshots of the objects that are reachable from some roots, to find what has changed since, or to undo it."""
 
-import array
 import dataclasses
 import functools
 import gc
 import itertools
 import math
 import operator
+import sys
 import types
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -24,6 +24,7 @@ from outlast.core.gradients.numerics.rng import generator_states
 from outlast.core.gradients.numerics.tensor_hash import device_hash, host_bytes, tensor_from_bytes
 from outlast.core.parallel.shards import local
 from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.state.tracking.content_hash import hash_contents
 from outlast.programs.state.tracking.objects import (
     MISSING,
     Kind,
@@ -31,23 +32,23 @@ from outlast.programs.state.tracking.objects import (
     Scope,
     assign,
     attributes,
-    c_memory,
     fill,
     is_table,
     kind_of_class,
+    raw_memory,
 )
 from outlast.utils.stored_types import DICTS, FROZEN_DICTS, SCALARS
 
 MAX_OBJECTS = 100_000
-"""How many objects a snapshot has. Those closest to the roots come first."""
+"""How many objects a snapshot has, unless it is complete. Those closest to the roots come first."""
 MAX_INSPECTED_ITEMS = 2048
 """How many items of a collection are inspected. Of a longer one, a sample is."""
 MAX_FIELDS = 2_000_000
 """How many fields of a long collection's items are compared besides that sample."""
 MAX_HASHED_BYTES = 16 << 20
 """The size of the largest array or CPU tensor that is always compared completely. Of others, a sample is."""
-MAX_LARGE_BYTES = 2 << 30
-"""The total size of the larger ones that `Snapshot.compare_large_arrays` reads."""
+_MAX_NESTED_ITEMS = 20_000
+"""A complete snapshot only hashes the items of nested collections that seem to have more than this together."""
 _SAMPLED_ELEMENTS = 4096
 _SAMPLED_ITEMS = 256
 _COLLECTIONS = (Kind.SEQUENCE, Kind.SET, Kind.DICT)
@@ -68,6 +69,7 @@ class Limits(NamedTuple):
         elements: The size of the largest tensor that it always copies.
         hashed_bytes: See `MAX_HASHED_BYTES`. If it is None, tensors aren't read, so the host never waits for a GPU.
             Tensors up to this size are copied too, until they add up to four times as much.
+        is_complete: Whether `Snapshot.compare_completely` also covers the items that aren't inspected.
     """
 
     objects: int = MAX_OBJECTS
@@ -75,6 +77,11 @@ class Limits(NamedTuple):
     length: int = 50_000_000
     elements: int = 1 << 16
     hashed_bytes: int | None = MAX_HASHED_BYTES
+    is_complete: bool = False
+
+
+COMPLETE = Limits(objects=sys.maxsize, length=sys.maxsize, is_complete=True)
+"""The limits for the state of a checkpoint, under which no change is missed."""
 
 
 @dataclass(eq=False)
@@ -89,6 +96,7 @@ class Entry:
         parent: The object through which it was reached first.
         key: Its name, key or index there.
         sample_of: The long collection for whose other items this object stands, if any.
+        num_alike: The product of the numbers of objects in the collections on the way to this one.
     """
 
     value: Any
@@ -98,6 +106,7 @@ class Entry:
     parent: "Entry | None" = None
     key: Any = None
     sample_of: "Entry | None" = None
+    num_alike: int = 1
 
     @functools.cached_property
     def owners(self) -> list["Entry"]:
@@ -227,31 +236,39 @@ class Snapshot:
         """The number that PyTorch gives to the first hook that is registered after this snapshot."""
         self._fields: dict[Entry, list[Any]] = {}
         """The fields of all items of each long collection."""
-        self._large_hashes: dict[Entry, int] | None = None
+        self._partly_inspected = list[Entry]()
+        self._complete_hashes: dict[Entry, int] | None = None
+        self._edited = list[Entry]()
+        """The partly inspected collections of which `compare_completely` has found an item to have changed."""
+        self._uninspected = dict[int, Entry]()
         self._spare_bytes = 4 * (limits.hashed_bytes or 0)
         unhashed = list[Entry]()
-        pending: deque[Any] = deque((None, name, value, None) for name, value in roots.items())
+        pending: deque[Any] = deque((None, name, value, None, 1) for name, value in roots.items())
         while pending and len(self.entries) < limits.objects:
-            parent, key, value, sample_of = pending.popleft()
+            parent, key, value, sample_of, num_alike = pending.popleft()
             if id(value) in self.entries or kind_of_class(type(value)) is Kind.VALUE:
                 continue
             reused = reuse(value)
             read = reused or self._read_unhashed(value)
-            entry = Entry(value, read.kind, read.contents, read.signature, parent, key, sample_of)
+            entry = Entry(value, read.kind, read.contents, read.signature, parent, key, sample_of, num_alike)
             self.entries[id(value)] = entry
             if entry.kind is Kind.ARRAY and not reused:
                 unhashed.append(entry)
-            children, is_sample = self._children(entry)
-            if is_sample and not sample_of and limits.hashed_bytes and (fields := _fields_of_items(entry)):
+            members, is_sample = self._children(entry)
+            children = [(key, each) for key, each in members if type(each) not in SCALARS and id(each) not in skipped]
+            if limits.is_complete and entry.kind in _COLLECTIONS and entry.contents is not None:
+                if num_alike * len(children) > _MAX_NESTED_ITEMS and not isinstance(value, tuple):
+                    children = []
+                    is_sample = True
+                num_alike *= len(children)
+                if is_sample or entry.kind is Kind.SET:
+                    self._partly_inspected.append(entry)
+            elif is_sample and not sample_of and limits.hashed_bytes and (fields := _fields_of_items(entry)):
                 self._fields[entry] = fields
             sample_of = sample_of or (entry if is_sample else None)
-            pending += [
-                (entry, key, child, sample_of)
-                for key, child in children
-                if type(child) not in SCALARS and id(child) not in skipped
-            ]
+            pending += [(entry, key, child, sample_of, num_alike) for key, child in children]
             if entry.kind in _EXTENSIBLE and type(value).__dictoffset__ and scope.is_users(type(value).__module__):
-                pending.append((entry, "__dict__", attributes(value), entry.sample_of))
+                pending.append((entry, "__dict__", attributes(value), entry.sample_of, entry.num_alike))
         _hash_arrays([(entry, limits) for entry in unhashed])
 
     def _children(self, entry: Entry) -> tuple[Iterable[tuple[Any, Any]], bool]:
@@ -374,7 +391,7 @@ class Snapshot:
 
     def _edited_collections(self, changed: Iterable[Entry]) -> list[Entry]:
         """Return the long collections of which an item has changed in place, given the entries that have changed."""
-        edited = [entry.sample_of for entry in changed if entry.sample_of]
+        edited = self._edited + [entry.sample_of for entry in changed if entry.sample_of]
         return edited + [e for e, fields in self._fields.items() if not _starts_with(_fields_of_items(e), fields)]
 
     def _compare_entries(
@@ -389,24 +406,70 @@ class Snapshot:
     def _entries_to_compare(self) -> Collection[Entry]:
         return self.entries.values()
 
-    def compare_large_arrays(self) -> None:
-        """Make `changes` include the sampled arrays in which any element has changed since the first call."""
-        if self._large_hashes is None:
-            arrays = (entry for entry in self.entries.values() if entry.kind is Kind.ARRAY and _is_large(entry.value))
-            large = sorted(arrays, key=lambda entry: entry.value.nbytes)
-            totals = zip(large, itertools.accumulate(entry.value.nbytes for entry in large), strict=True)
-            self._large_hashes = {entry: _complete_hash(entry.value) for entry, n in totals if n <= MAX_LARGE_BYTES}
+    def compare_completely(self) -> None:
+        """Make `changes` include the sampled arrays and collections that have changed at all since the first call."""
+        if self._complete_hashes is None:
+            sampled = [*filter(self._has_sampled_elements, self.entries.values())]
+            sampled += filter(_has_mutable_items, self._partly_inspected)
+            self._complete_hashes = {entry: self._complete_hash(entry) for entry in sampled}
             return
-        for entry, initial in [*self._large_hashes.items()]:
-            if not _is_large(entry.value) or _complete_hash(entry.value) != initial:
+        for entry, initial in [*self._complete_hashes.items()]:
+            if self._complete_hash(entry) == initial:
+                continue
+            del self._complete_hashes[entry]
+            if entry.kind in _COLLECTIONS:
+                self._edited.append(entry)
+            else:
                 entry.signature = MISSING
-                del self._large_hashes[entry]
+
+    def _has_sampled_elements(self, entry: Entry) -> bool:
+        """Return whether an entry's signature may miss a change to an array, a table or a byte array."""
+        if entry.kind is Kind.OPAQUE:
+            return self.limits.is_complete and entry.signature is not None
+        if entry.kind is not Kind.ARRAY or not is_readable(entry.value):
+            return False
+        if isinstance(entry.value, np.ndarray) and entry.value.dtype.hasobject:
+            return self.limits.is_complete
+        is_on_host = isinstance(entry.value, np.ndarray) or (type(entry.value) is Tensor and entry.value.is_cpu)
+        return is_on_host and entry.value.nbytes > MAX_HASHED_BYTES
+
+    def _complete_hash(self, entry: Entry) -> int:
+        """Return a hash of an array's elements, or of the present state of the items that a collection has had."""
+        state = entry.contents if entry.kind in _COLLECTIONS else self._state_of(entry.value)
+        return hash_contents(state, self._describe_item)
+
+    def _describe_item(self, value: Any) -> Any:
+        """Return what `hash_contents` reads of an object in a collection."""
+        if isinstance(value, np.generic):
+            return value.tobytes()
+        if kind_of_class(type(value)) is Kind.VALUE:  # a new value may get the id of the one that it replaces
+            is_hashable = type(value).__hash__ and not self.scope.is_users(type(value).__module__)
+            return hash(value) if is_hashable else id(value)
+        return id(value) if id(value) in self.entries else (id(value), self._state_of(value))
+
+    def _state_of(self, value: Any) -> Any:
+        """Return all of an object's own state, with hashes in place of elements."""
+        kind = self.scope.kind_of(value)
+        if kind is Kind.ARRAY:
+            return is_readable(value) and _all_elements(value)
+        if kind is Kind.OPAQUE:
+            return _opaque_elements(value)
+        entry = self.read(value, kind, copies=False)
+        if kind is Kind.OBJECT:  # the members that have entries are compared by themselves
+            return {key: id(each) if id(each) in self.entries else each for key, each in entry.contents.items()}
+        return entry.signature, entry.contents, attributes(value)
+
+    def entry_of(self, value: Any) -> Entry:
+        """Return an object's entry. For one that wasn't inspected, that has its state at the first such call."""
+        if id(value) not in self.entries and id(value) not in self._uninspected:
+            self._uninspected[id(value)] = self.read(value)
+        return self.entries.get(id(value)) or self._uninspected[id(value)]
 
     def resolve(self, path: Sequence[Any]) -> Any:
         """Return the object that was at a path, or `MISSING`."""
         value = self.roots.get(path[0], MISSING)
         for key in path[1:]:
-            value = member(self.entries.get(id(value)) or self.view(value), key)
+            value = member(self.entry_of(value), key)
         return value
 
 
@@ -557,20 +620,33 @@ def _opaque_signature(value: Any) -> Any:
     """Return a hash of a table, a byte array or a ctypes object, or None for any other opaque object."""
     if is_table(value):
         return value.shape, hash(value.iloc[:: value.size // _SAMPLED_ELEMENTS + 1].to_csv())
-    if type(value) in (bytearray, array.array):
-        return array_hash(np.frombuffer(value, np.uint8))
-    if (memory := c_memory(value)) is not None:
-        return array_hash(np.frombuffer(memory, np.uint8))
-    return None
+    memory = raw_memory(value)
+    return None if memory is None else array_hash(np.frombuffer(memory, np.uint8))
 
 
-def _is_large(array: Any) -> bool:
-    is_on_host = array.is_cpu and type(array) is Tensor if isinstance(array, Tensor) else not array.dtype.hasobject
-    return is_on_host and is_readable(array) and array.nbytes > MAX_HASHED_BYTES
+def _opaque_elements(value: Any) -> Any:
+    """Return the arrays of a table or the memory of a byte array or a ctypes object, and otherwise None."""
+    if is_table(value):
+        columns = [value] if value.ndim == 1 else [column for _, column in value.items()]
+        return [_all_elements(np.asarray(part)) for part in (*value.axes, *columns)]
+    memory = raw_memory(value)
+    return None if memory is None else xxhash.xxh3_64_intdigest(memory)
 
 
-def _complete_hash(array: Any) -> int:
-    return hash_batch(array) if isinstance(array, Tensor) else xxhash.xxh3_64_intdigest(array.ravel("K").view(np.uint8))
+def _all_elements(array: Any) -> Any:
+    """Return a hash of a tensor or array, or the objects in it. A GPU's tensor is known by its version instead."""
+    if isinstance(array, Tensor):
+        if array.is_cpu:
+            return hash_batch(local(array))
+        return array.is_inference() or array._version
+    if array.dtype.hasobject:
+        return array.tolist()
+    return array.shape, xxhash.xxh3_64_intdigest(array.ravel("K").view(np.uint8))
+
+
+def _has_mutable_items(entry: Entry) -> bool:
+    items = entry.contents.values() if entry.kind is Kind.DICT else entry.contents
+    return any(kind_of_class(cls) is not Kind.VALUE for cls in set(map(type, items)))
 
 
 def _position(value: Any, depth: int) -> Any:

@@ -69,7 +69,7 @@ _WITHHELD = (
     "a placeholder there. Obtain it again after a restart, or rename its variable if it is no secret"
 )
 _HASHING_SHARE = 0.01
-"""The share of the run's time that may go to hashing large arrays. Only the start and exported states may exceed it."""
+"""The share of the run's time that may go to hashing large values. Only the start and exported states may exceed it."""
 _SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET)
 
 Recorded = Sequence[tuple[Change, Record]]
@@ -144,7 +144,7 @@ class StateTracker:
         early_names = self.early.names_in(self.program.initial)
         self.recreated |= early_names
         self.main.lacks_trial = early_names if self.early.has_other_main else ()
-        self._compare_large_arrays(is_required=True)
+        self._compare_completely(is_required=True)
         generators = [e.value for e in self.program.initial.entries.values() if e.kind is Kind.GENERATOR]
         # An RNG may first draw in an open step, as when an environment's episode ends.
         self._changing |= {id(each): each for each in generators[: _MAX_CHANGING // 2]}
@@ -216,7 +216,7 @@ class StateTracker:
         self.program.step = step
         is_required = self._has_kept_iterator() or is_checkpoint or self.num_commits <= 2
         if is_due := is_required or step.bit_count() == 1:
-            is_complete = self._compare_large_arrays(is_required)
+            is_complete = self._compare_completely(is_required)
             ranks = self._objects.ranks
             records, self.summary = self._examine()
             self._records = records if is_complete else None
@@ -246,18 +246,18 @@ class StateTracker:
                 self._reassigned[name] = _reference(value), self.num_commits, read
         return is_kept
 
-    def _compare_large_arrays(self, is_required: bool) -> bool:
-        """Hash the large arrays completely, if that is required or within their share of time. Return whether it is."""
+    def _compare_completely(self, is_required: bool) -> bool:
+        """Hash the large arrays and collections, if that is required or within their share of time. Return if it is."""
         started_at = time.monotonic()
         if not is_required and started_at < self._may_hash_at:
             return False
-        self.program.initial.compare_large_arrays()
+        self.program.initial.compare_completely()
         self._may_hash_at = started_at + (time.monotonic() - started_at) / _HASHING_SHARE
         return True
 
     def begin_epoch(self, epoch: int, kept: Collection[int] = ()) -> list[Change]:
         """Record the values with which a restarted process repeats an epoch's opening code, and return the changes."""
-        self._compare_large_arrays(is_required=bool(self.loaded))
+        self._compare_completely(is_required=bool(self.loaded))
         self.program.include_unsaved_optimizers()
         changes = self.program.changes()
         if str(epoch) not in self._epoch_starts:
@@ -296,7 +296,7 @@ class StateTracker:
         if self.loaded or not program.initial.roots:
             return self.loaded or TrackedState()
         if self._records is None:
-            self._compare_large_arrays(is_required=True)
+            self._compare_completely(is_required=True)
             self._records, _ = self._examine()
         records = [record for record in self._records if program.is_tracked(record.name)]
         roots = [*program.initial.roots]

@@ -42,8 +42,11 @@ class SharedMemory:
             return None
         if owner is not None:
             return owner, _layout(value, owner, is_copied=True)
-        (low, high) = _extent(value)
         copied = self._copied[allocation]
+        if not copied and not self._known.get(allocation):
+            copied.append(value)
+            return None
+        (low, high) = _extent(value)
         known = [base for base in self._known[allocation] if _overlaps(base, low, high)]
         if known:
             return max(((base, _layout(value, base)) for base in known), key=lambda pair: pair[1] is not None)
