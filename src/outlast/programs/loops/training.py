@@ -311,11 +311,7 @@ class ScriptTraining:
             tracker.program.frames.release_values()
         for optimizer in self._observer.optimizers:
             if not any(inner in self._objects.optimizers for inner in optimizers_in(optimizer, set())):
-                tracker.report(
-                    [type(optimizer).__name__],
-                    "warning: an optimizer {} wasn't among the script's variables when its loop began, so a resume may "
-                    "lack its state. Create it before the loop",
-                )
+                tracker.check_optimizer(optimizer)
 
     def _advice(self) -> str:
         return (

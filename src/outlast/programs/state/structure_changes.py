@@ -1,15 +1,16 @@
-"""Structural changes in a custom loop that no checkpoint can hold: new layers, hooks and schedulers.
+"""Structural changes in a custom loop that no checkpoint can hold: new layers and hooks.
 
 They are allowed. A process that loads a later state has to repeat them before its first microbatch, or is rejected.
+The same holds for a new scheduler, unless the tracker has restored it.
 The descriptions of the changes are stored in checkpoints and compared, so their wording is a format.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from types import FunctionType, MethodType
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch import nn
 from torch.nn.utils.prune import BasePruningMethod
@@ -95,6 +96,7 @@ class StructureChanges:
         self._hook_ids = {key for _, key, _ in self._hooks.values()}
         self._schedulers = WeakKeyDictionary[LRScheduler, int]()
         """The schedulers created during the run, each with the number of steps that this process had begun by then."""
+        self._restored_schedulers = WeakSet[LRScheduler]()
         self._num_steps = 0
         self._steps_with_scheduler = set[int]()
         self._loaded: list[str] | None = None
@@ -104,6 +106,7 @@ class StructureChanges:
         """The changes to layers without tensors of their own. The tracker repeats and undoes those, or warns."""
         self._has_warned = False
         self._previous = list[str]()
+        self._at_step_start = list[str]()
         self._in_microbatches = set[str]()
 
     @contextmanager
@@ -124,6 +127,10 @@ class StructureChanges:
             for kind in (LRScheduler, ReduceLROnPlateau):
                 patches.enter_context(replaced(kind, "__init__", recording(kind.__init__)))
             yield
+
+    def note_restored(self, objects: Iterable[Any]) -> None:
+        """Note the schedulers among some objects that the tracker has restored, which the script needn't create."""
+        self._restored_schedulers.update(each for each in objects if issubclass(type(each), LRScheduler))
 
     def created_schedulers(self) -> list[LRScheduler]:
         """Return the schedulers that the script has created during the run, and still has."""
@@ -155,7 +162,8 @@ class StructureChanges:
         """
         changes = self._changes()
         loaded, self._loaded = self._loaded or [], None
-        if not self._is_allowed and (missing := [change for change in loaded if change not in changes]):
+        repeated = {*changes, *map(_describe_scheduler, self._restored_schedulers)}
+        if not self._is_allowed and (missing := [change for change in loaded if change not in repeated]):
             raise UserError(
                 f"the state being loaded was saved after {missing[0]}, a change that no checkpoint can hold and this "
                 f"process hasn't made; make the change before {remedies.training()} (for schedulers, use "
@@ -179,7 +187,9 @@ class StructureChanges:
                 "from a peer will fail unless the script repeats the change above the microbatch loop; preferably "
                 f"make it before {remedies.training()}"
             )
-        self._previous = changes
+        schedulers = {*self._new_schedulers()}  # the tracker names one that it can't store
+        self._at_step_start = changes
+        self._previous = [change for change in changes if change not in schedulers]
         self._num_steps += 1
 
     def after_microbatches(self) -> None:
@@ -188,7 +198,7 @@ class StructureChanges:
         Every process sets them up in the same way, so they don't prevent a resume.
         """
         if self._num_steps == 1:
-            self._in_microbatches = {c for c in self._changes() if c not in self._previous}
+            self._in_microbatches = {c for c in self._changes() if c not in self._at_step_start}
 
     def _changes(self) -> list[str]:
         modules = self._modules()
@@ -221,7 +231,11 @@ class StructureChanges:
         for scheduler, step in self._schedulers.items():
             is_temporary = step - 1 in self._steps_with_scheduler and step >= self._num_steps - 1
             if not is_temporary and not holds_reference(self._objects, scheduler):
-                yield f"a scheduler {type(scheduler).__name__} was created (last_epoch = {scheduler.last_epoch})"
+                yield _describe_scheduler(scheduler)
+
+
+def _describe_scheduler(scheduler: LRScheduler) -> str:
+    return f"a scheduler {type(scheduler).__name__} was created (last_epoch = {vars(scheduler).get('last_epoch')})"
 
 
 def _describe(module: nn.Module) -> str:

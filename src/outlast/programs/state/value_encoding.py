@@ -82,7 +82,7 @@ class Encoder:
             return value
         if kind is Tensor and value.layout is torch.strided and not (value.is_nested or value.is_quantized):
             return self._tensor(value.detach().resolve_conj())
-        if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcUS":
+        if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcUSMm":
             data = base64.b64encode(value.tobytes()).decode()
             return ["numpy", value.dtype.str, value.shape, isinstance(value, np.generic), data]
         head, parts = split(value, value)

@@ -213,11 +213,10 @@ finish(model)
     assert script.run(8).result == script.expected
 
 
-def test_an_optimizer_that_an_epoch_replaces_is_named_in_its_first_step(tmp_path: Path) -> None:
-    replacement = "    if epoch == 1:\n        optimizer = torch.optim.Adam(model.parameters(), 0.02)\n    for x in"
-    script = Script(tmp_path, EPOCHS.replace("    for x in", replacement))
-    assert "warning" not in script.run(4, fault_after=7).output
-    assert "warning: an optimizer Adam wasn't among the script's variables" in script.run(4, fault_after=4).output
+def test_an_optimizer_that_no_variable_leads_to_is_named(tmp_path: Path) -> None:
+    code = "if epoch == 1:\n    torch.hidden = torch.optim.Adam(model.parameters(), 0.02)"
+    text = at_epoch_start(code).replace("optimizer.step()", "getattr(torch, 'hidden', optimizer).step()")
+    assert "warning: none of the script's variables leads to an optimizer Adam" in Script(tmp_path, text).run(4).output
 
 
 def test_a_script_that_exits_in_its_loop_is_finished(tmp_path: Path) -> None:

@@ -1,14 +1,22 @@
 """Records bring any change to a program's objects into another process, whatever its size, and run no stored code."""
 
+import array
 import collections
 import copy
 import dataclasses
+import functools
+import json
+import os
 import random
+import subprocess
+import threading
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 
@@ -159,3 +167,176 @@ def test_a_long_history_is_stored_without_its_credentials() -> None:
     snapshot = complete_snapshot(program := SimpleNamespace())
     program.rows = [{"step": i, "api_key": None if i < 2000 else "x9Qz7Lw2Vb5Nk8Rt"} for i in range(LONG)]
     assert "x9Qz7Lw2Vb5Nk8Rt" not in records_of(snapshot)[0].text
+
+
+def frame() -> pd.DataFrame:
+    times = pd.date_range("2020-03-28", periods=400, tz="Europe/Paris", name="day")
+    columns = {
+        "loss": np.linspace(0, 1, 400, dtype=np.float32),
+        "name": ["a", None] * 200,
+        "count": pd.array([1, None] * 200, "Int64"),
+        "split": pd.Categorical(["train", "test"] * 200, ["train", "test", "unused"], ordered=True),
+        "any": [[1], "a"] * 200,
+        "at": times,
+        "local": times.tz_localize(None),
+        "month": times.tz_localize(None).to_period("M"),
+        "took": times - times[0],
+    }
+    return pd.DataFrame(columns, times)
+
+
+TABLES: dict[str, Callable[[], Any]] = {
+    "many dtypes": frame,
+    "two levels": lambda: frame().groupby(["split", "name"], observed=False)[["loss"]].agg(["min", "max"]),
+    "no rows": lambda: pd.DataFrame(columns=pd.Index(["a", "a"])),
+    "a row": lambda: frame().iloc[1],
+}
+
+
+@pytest.mark.parametrize("name", TABLES)
+def test_a_new_table_comes_back_with_its_dtypes(name: str) -> None:
+    result = restarted(SimpleNamespace(), lambda program: setattr(program, "table", TABLES[name]()))
+    assert_equal: Any = pd.testing.assert_series_equal if name == "a row" else pd.testing.assert_frame_equal
+    assert_equal(result.table, TABLES[name](), check_exact=True, check_index_type=True)
+
+
+def test_tables_and_byte_arrays_are_updated_in_place() -> None:
+    def train(program: SimpleNamespace) -> None:
+        program.log.loc[len(program.log)] = [1, "first"]
+        program.scores.iloc[4001, 0] = 1.0
+        program.seen += b"new"
+        program.counts[0].append(3)
+        program.later = [array.array("d", [0.5]), bytearray(b"a" * 300)]
+
+    log = pd.DataFrame(columns=pd.Index(["step", "note"]))
+    scores = pd.DataFrame({"score": np.zeros(50_000)})
+    program = SimpleNamespace(log=log, alias=[log], scores=scores, seen=bytearray(), counts=[array.array("i")])
+    result = restarted(program, train)
+    pd.testing.assert_frame_equal(result.log, log)
+    pd.testing.assert_frame_equal(result.scores, scores)
+    assert result.alias[0] is result.log
+    assert (result.seen, result.counts, result.later) == (program.seen, program.counts, program.later)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        np.array([[{"a": 1}, None], [[1, 2], (3,)]], object),
+        np.array([(1, [0.5, 2], "a")] * 300, [("id", "i2"), ("box", "f4", 2), ("name", "O")]),
+        np.ma.masked_less(np.arange(3), 1),
+        np.array(["2020-01-01", "NaT"], "M8[s]"),
+    ],
+    ids=["objects", "fields", "mask", "dates"],
+)
+def test_any_array_comes_back(value: np.ndarray) -> None:
+    result = restarted(SimpleNamespace(), lambda program: setattr(program, "value", value)).value
+    assert (type(result), result.dtype, repr(result.tolist())) == (type(value), value.dtype, repr(value.tolist()))
+
+
+class Guarded:
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.count = 0
+
+    def __getstate__(self) -> int:
+        return self.count
+
+    def __setstate__(self, count: int) -> None:
+        self.__init__()
+        self.count = count
+
+
+def test_an_object_with_a_lock_is_stored_by_its_own_methods() -> None:
+    def train(program: SimpleNamespace) -> None:
+        program.guarded = Guarded()
+        program.guarded.count = 3
+
+    result = restarted(SimpleNamespace(), train).guarded
+    assert result.count == 3 and not result.lock.locked()
+
+
+def make_counter() -> tuple[Callable[[int], int], Callable[[], int]]:
+    total = 0
+
+    def add(times: int) -> int:
+        nonlocal total
+        total += 1
+        return add(times - 1) if times > 1 else read()
+
+    def read() -> int:
+        return total
+
+    return add, read
+
+
+def test_new_closures_still_share_their_cells() -> None:
+    def train(program: SimpleNamespace) -> None:
+        program.add, program.read = make_counter()
+        program.add(2)
+
+    result = restarted(SimpleNamespace(), train)
+    assert (result.add(3), result.read()) == (5, 5)
+
+
+def test_an_object_that_repeated_code_has_made_is_updated_but_an_item_of_the_data_is_not() -> None:
+    program = SimpleNamespace(rows=[Row(i) for i in range(LONG)])
+    resumed = copy.deepcopy(program)
+    snapshot = complete_snapshot(program)
+    program.meter, program.row = Row(7), Row(8)
+    reader = RecordReader(complete_snapshot(resumed), {})
+    resumed.meter = held_by_hook = Row(1)
+    resumed.row = resumed.rows[1]
+    assert all(map(reader.apply, records_of(snapshot)))
+    assert resumed.meter is held_by_hook and (held_by_hook, resumed.row, resumed.rows[1]) == (Row(7), Row(8), Row(1))
+
+
+def test_a_method_that_cannot_be_stored_leaves_its_object_and_its_arguments_restorable() -> None:
+    def start_epoch(program: SimpleNamespace) -> None:
+        shared = [0]
+        program.row = Row(0, functools.partial(os.getpid, shared))
+        program.shared = shared
+
+    snapshot = complete_snapshot(program := SimpleNamespace())
+    reader = RecordReader(complete_snapshot(resumed := SimpleNamespace()), {})
+    start_epoch(program)
+    start_epoch(resumed)
+    program.row.score = program.shared[0] = 5
+    records = records_of(snapshot)
+    assert [record.name for record in records if record.problem] == ["program.row"] and all(map(reader.apply, records))
+    assert (resumed.row.score, resumed.row.parent.func, resumed.shared) == (5, os.getpid, [5])
+
+
+def forged_values(module: str, name: str, command: str) -> list[Any]:
+    """Return each form in which a record can name a class or a function."""
+    path = f"{module}:{name}"
+    members = ["tuple", [name, name, None, None, ["dict", []]]]
+    return [
+        ["object", path, True, {}, {"args": command}],
+        ["state", path, command],
+        ["subclass", path, ["list", [command]], ["dict", []]],
+        ["class name", path],
+        ["function name", module, name],
+        ["function name", "torch.optim.optimizer", f"torch.{module}.{name}"],
+        ["function", [module, name, ""], {}, {}, members],
+        ["class", module, name, [command]],
+        ["derived", module, name, [command, ["dict", []]]],
+        ["defaultdict", path, []],
+        [path, [command]],
+        ["columns", ["list"], [["objects", path, 0, 1, ["args"], [["each", [command]]]]]],
+        ["columns", ["list"], [["sequences", path, None, ["numpy", "|u1", [1], False, "AQ=="], [["each", [command]]]]]],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("module", "name"), [("os", "system"), ("os", "popen"), (subprocess.__name__, "Popen"), ("subprocess", "run")]
+)
+def test_a_record_that_names_a_way_to_run_commands_is_rejected(tmp_path: Path, module: str, name: str) -> None:
+    snapshot = complete_snapshot(program := SimpleNamespace(callback=None))
+
+    def apply(value: Any) -> bool:
+        text = json.dumps([["tuple", ["program", "callback"]], "set", value])
+        return RecordReader(snapshot, {}).apply(Record("program.callback", text))
+
+    assert [value for value in forged_values(module, name, f"touch {tmp_path}/ran") if apply(value)] == []
+    assert program.callback is None and not (tmp_path / "ran").exists()
+    assert apply(["function name", "torch.nn.functional", "relu"]) and program.callback is torch.nn.functional.relu

@@ -180,9 +180,8 @@ def test_a_program_equals_its_plain_version_and_resumes_bitwise(tmp_path: Path, 
 @pytest.mark.parametrize(
     ("change", "cause"),
     [
-        (lambda p: p.others.append(CosineAnnealingLR(p.optimizer, 3)), "a scheduler CosineAnnealingLR was created"),
+        (lambda p: p.model.first.bias.register_hook(torch.neg), "a hook was registered on model.first.bias"),
         *in_release(
-            (lambda p: p.model.first.bias.register_hook(torch.neg), "a hook was registered on model.first.bias"),
             (lambda p: setattr(p.model.act, "forward", torch.relu), "model.act.forward was set to"),
             (lambda p: p.model.heads.append(nn.Linear(1, 1, bias=False)), "model.heads.2.weight was added"),
             (lambda p: setattr(p.model.first, "bias", None), "model.first.bias was removed"),
@@ -201,6 +200,18 @@ def test_a_structural_change_warns_and_blocks_resume(
         Changing().train(tmp_path, 4)
     assert "during the run" in capsys.readouterr().out
     assert cause in rejection(capsys, lambda: Changing().train(tmp_path))
+
+
+def test_a_new_scheduler_that_the_tracker_lacks_blocks_resume(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    class Changing(Program):
+        def tail(self, step: int) -> None:
+            if step == 2:
+                self.others.append(CosineAnnealingLR(self.optimizer, 3))
+
+    with pytest.raises(SystemExit):
+        Changing().train(tmp_path, 4, untracked=["*"])
+    cause = rejection(capsys, lambda: Changing().train(tmp_path, untracked=["*"]))
+    assert "a scheduler CosineAnnealingLR was created" in cause
 
 
 def test_allow_change_permits_resuming_without_a_structural_change(tmp_path: Path):

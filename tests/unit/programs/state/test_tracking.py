@@ -231,6 +231,25 @@ RESTORED = {
         "tail": "history.append((tally.n, dict(tally)))",
         "result": "history",
     },
+    "a large ctypes array, a masked array and a data frame": {
+        "setup": "import ctypes, pandas; raw, masked = (ctypes.c_double * 200_000)(), None\n"
+        "table = pandas.DataFrame({'sum': [0.0]})",
+        "update": "raw[step] = 1; masked = np.ma.masked_less(np.arange(3), step % 3); table.loc[0, 'sum'] += 1",
+        "result": "sum(raw), masked, table.to_dict()",
+    },
+    "new functions, methods and objects of a library": {
+        "setup": "import functools, simulators; counts = scale = add = bounds = None",
+        "update": "if step == 2:\n    counts, bounds = collections.defaultdict(lambda: 1), simulators.Bounds()\n"
+        "    scale = lambda by=2: by * step\n"
+        "    add = functools.partial(types.MethodType(lambda o, n: o.high + n, bounds), 1)\n"
+        "if counts is not None:\n    counts[step % 7] += scale() + add(); bounds.high += 1",
+        "result": "dict(counts)",
+    },
+    "a scheduler that the loop creates": {
+        "setup": "scheduler, decay = None, 0.9",
+        "update": "if step == 3:\n    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: decay**n)\n"
+        "if scheduler:\n    scheduler.step(); decay -= 0.01",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"
@@ -243,20 +262,20 @@ NAMED = {
     "an iterator that the loop creates and keeps": {
         "update": "if step == 1:\n    value = itertools.chain('abc')\nnext(value)",
     },
-    "a large ctypes array": {
-        "setup": "import ctypes; value = (ctypes.c_double * 200_000)()",
-        "update": "value[step] = 1",
-    },
-    "a default dictionary with a new lambda": {
-        "setup": "value = None",
-        "update": "value = value or collections.defaultdict(lambda: 0); value[0] += 1",
+    "an object with a finalizer": {
+        "setup": "value = None\nclass Temporary:\n    def __del__(self): pass",
+        "update": "value = Temporary()",
     },
     "a variable whose existence the script tests": {
-        "update": "if 'value' not in globals():\n    globals()['value'] = {'scale': lambda: 2, 'count': 0}\n"
+        "update": "if 'value' not in globals():\n    globals()['value'] = {'scale': os.getpid, 'count': 0}\n"
         "globals()['value']['count'] += 1",
     },
-    "an array's subclass": {"setup": "value = None", "update": "value = np.ma.masked_less(np.arange(3), 1)"},
-    "a second name": {"setup": "first = value = None", "update": "first = value = [lambda: 1]"},
+    "an array's subclass": {"setup": "value = None", "update": "value = np.arange(3).view(np.recarray)"},
+    "an object from a library that the loop imports": {
+        "setup": "value = None; sys.modules.pop('simulators', None)",
+        "update": "value = __import__('simulators').Bounds()",
+    },
+    "a second name": {"setup": "first = value = None", "update": "first = value = [os.getpid]"},
     "a simulator with native state": {
         "setup": "import simulators; value = simulators.Bounds()\n"
         "value.engine, value.rng = __import__('tokenizers').models.BPE(), np.random.default_rng(0)",
@@ -512,15 +531,15 @@ def test_a_scaler_that_was_not_passed_is_named_once(tmp_path, capsys, place, is_
     assert capsys.readouterr().out.count("GradScaler that wasn't passed") == (not is_passed)
 
 
-def test_a_data_frame_and_a_module_that_the_loop_imports_are_named(tmp_path, capsys, monkeypatch):
+def test_a_module_that_the_loop_imports_is_named(tmp_path, capsys, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     for name in ("early_norms", "late_norms"):
         (tmp_path / f"{name}.py").write_text("history = []")
-    lines = {"setup": "import pandas; table = pandas.DataFrame({'sum': [0.0]}); __import__('early_norms')"}
-    lines["update"] = "table.loc[0, 'sum'] += 1; __import__('late_norms'); __import__('early_norms').history.append(1)"
+    lines = {"setup": "__import__('early_norms')"}
+    lines["update"] = "__import__('late_norms'); __import__('early_norms').history.append(1)"
     train_until(tmp_path, lines, 1)
     out = capsys.readouterr().out
-    assert "warning: table has changed" in out and "module late_norms was" in out and ": early_norms.history" in out
+    assert "module late_norms was" in out and ": early_norms.history" in out
 
 
 def test_enumerate_and_zip_around_the_loop_are_named_and_text_arguments_are_not_stored(tmp_path, capsys):

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from outlast.programs.state.tracking.objects import can_create, create
 from outlast.utils.messages import credentials
 from outlast.utils.stored_types import class_path, find_class
 
@@ -61,8 +62,6 @@ class ColumnReader(Protocol):
     def decode(self, plain: Any) -> Any: ...
 
     def on_created(self, first_number: int, items: Sequence[Any]) -> None: ...
-
-    def can_create(self, cls: type) -> bool: ...
 
 
 class ColumnEncoder:
@@ -224,8 +223,8 @@ def decode_column(reader: ColumnReader, column: Column) -> list[Any]:
         case ["dicts", first_number, length, keys, columns]:
             return _fill_records(reader, [{} for _ in range(length)], first_number, keys, columns)
         case ["objects", name, first_number, length, keys, columns]:
-            cls = find_class(name, object, reader.can_create)
-            return _fill_records(reader, [object.__new__(cls) for _ in range(length)], first_number, keys, columns)
+            cls = find_class(name, object, can_create)
+            return _fill_records(reader, [create(cls) for _ in range(length)], first_number, keys, columns)
         case ["arrays" | "tensors", first_number, shapes, elements]:
             items = [*_split(decode_column(reader, shapes), reader.decode(elements))]
             reader.on_created(first_number, items)

@@ -4,7 +4,7 @@ import inspect
 import sys
 from collections.abc import Collection
 from pathlib import Path, PurePath
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any
 
 from outlast.programs.state.tracking.objects import MISSING, Scope, attributes
@@ -97,9 +97,10 @@ class Frames:
 
     def has_cell(self, function: Any, name: str) -> bool:
         """Return whether a function's free variable is a variable of one of the frames, and so is tracked there."""
-        codes = (frame.f_code for frame in self.frames.values())
-        return name in function.__code__.co_freevars and any(
-            function.__code__ is code
-            or (name in code.co_cellvars and f"{code.co_name}.<locals>" in function.__qualname__)
-            for code in codes
-        )
+        return any(is_variable_of(frame.f_code, function.__code__, name) for frame in self.frames.values())
+
+
+def is_variable_of(running: CodeType, nested: CodeType, name: str) -> bool:
+    """Return whether a name in a nested function's code stands for a variable of a running function."""
+    is_enclosing = name in running.co_cellvars and f"{running.co_name}.<locals>" in nested.co_qualname
+    return name in nested.co_freevars and (nested is running or is_enclosing)

@@ -59,7 +59,7 @@ _OPAQUE_PACKAGES = (
 _LOGGERS = "lightning.fabric.loggers."
 _C_DATA = (ctypes._SimpleCData, ctypes.Array, ctypes.Structure)
 MAX_C_DATA_BYTES = 1 << 20
-"""The size of the largest ctypes object that is stored. Changes to a larger one are only named."""
+"""The size of the largest ctypes object that a snapshot copies. A larger one is hashed."""
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 _MADE_ON_DEMAND = ("step", "_opt_called", "_iterator", "_zero_grad_profile_name")
 """The attributes that PyTorch adds to an optimizer or a loader when it is used."""
@@ -87,7 +87,7 @@ class Kind(Enum):
     ITERATOR = auto()
     """It can be seen to advance, but not stored."""
     OPAQUE = auto()
-    """It can't be stored. Except for a table or a byte array, only its replacement is seen."""
+    """It isn't inspected. A table or a byte array is hashed, and of any other, only its replacement is seen."""
     RESOURCE = auto()
     """It belongs to the process, as a file, a progress bar or an experiment tracker does."""
 
@@ -107,6 +107,7 @@ class Scope:
         tracks_modes: Whether the `training` flags of registered modules count.
         tracks_loggers: Whether to inspect Fabric's loggers. With peers, only the leader would have their rows, so that
             its loss would roll the run back.
+        initial_modules: The names of the Python modules that were imported when the loop began.
     """
 
     skipped: Mapping[int, Any] = dataclasses.field(default_factory=dict)
@@ -118,6 +119,7 @@ class Scope:
     follows_code: bool = True
     tracks_modes: bool = False
     tracks_loggers: bool = False
+    initial_modules: Collection[str] = dataclasses.field(default_factory=lambda: sys.modules)
 
     def skip(self, objects: Iterable[Any]) -> None:
         """Stop at these objects."""
@@ -126,6 +128,10 @@ class Scope:
     def is_users(self, module: Any) -> bool:
         """Return whether the Python module with this name is part of the user's program."""
         return type(module) is str and (module.partition(".")[0] in self.packages or is_user_module(module))
+
+    def is_imported_late(self, module: Any) -> bool:
+        """Return whether training has imported a library's module, so that a restarted process may lack it."""
+        return module in sys.modules and module not in self.initial_modules and not self.is_users(module)
 
     def kind_of(self, value: Any) -> Kind:
         """Return how an object is tracked."""
@@ -277,6 +283,27 @@ def kind_of_class(cls: type) -> Kind | None:
     return next((kind for kind, base in bases.items() if issubclass(cls, base)), None)
 
 
+@functools.lru_cache(4096)
+def can_create(cls: type) -> bool:
+    """Return whether decoding may create an instance of a class, and give it its attributes and slots.
+
+    That holds for any class whose instances have no other state, and no finalizer that would run on stored data.
+    """
+    allocators = (vars(base).get("__new__") for base in cls.__mro__)
+    allocator = next(each for each in allocators if type(each) is types.BuiltinFunctionType)
+    slots = [each for base in cls.__mro__ for each in vars(base).values() if type(each) is types.MemberDescriptorType]
+    num_pointers = len(slots) + (cls.__dictoffset__ > 0) + (cls.__weakrefoffset__ > 0)
+    has_native_fields = cls.__basicsize__ > object.__basicsize__ + num_pointers * ctypes.sizeof(ctypes.c_void_p)
+    is_in_python = allocator in (object.__new__, types.SimpleNamespace.__new__) and not has_native_fields
+    return is_in_python and kind_of_class(cls) in (None, Kind.OBJECT) and not hasattr(cls, "__del__")
+
+
+def create(cls: type) -> Any:
+    """Return an instance without attributes of a class that passes `can_create`. None of the class's code runs."""
+    base: Any = types.SimpleNamespace if issubclass(cls, types.SimpleNamespace) else object
+    return base.__new__(cls)
+
+
 def is_native_or_process(value: Any) -> bool:
     """Return whether a value is a child process, or a native object of another library than NumPy and PyTorch."""
     base = getattr((cls := type(value)).__new__, "__self__", object)  # the class whose native code allocates it
@@ -370,7 +397,7 @@ def assign(owner: Any, key: Any, value: Any) -> None:
 
 
 def fill(target: Any, value: Any) -> None:
-    """Overwrite a tensor, an array, a random number generator or a collection in place."""
+    """Overwrite a tensor, an array, a table, a random number generator or a collection in place."""
     if isinstance(target, GENERATORS):
         load_generator_states({"": target}, {"": value})
     elif isinstance(target, Tensor):
@@ -384,6 +411,13 @@ def fill(target: Any, value: Any) -> None:
                 target.data = value.to(target.device, copy=True)
     elif isinstance(target, np.ndarray):
         target[...] = value
+    elif is_table(target):
+        target._update_inplace(value)  # pandas has no public way to change a table's shape in place
+        target.attrs = value.attrs
+    elif type(target) in (bytearray, array.array):
+        target[:] = value
+    elif (memory := c_memory(target)) is not None:
+        memory[:] = value
     elif target is not value:
         target.clear()
         (target.update if isinstance(target, set | dict) else target.extend)(value)

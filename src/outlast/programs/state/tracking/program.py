@@ -18,6 +18,7 @@ from outlast.core.checkpoint.serialization import memory_of
 from outlast.programs.state.object_keys import object_label, unique_labels
 from outlast.programs.state.optimizer_state import optimizers_in
 from outlast.programs.state.stateful_objects import StatefulObjects
+from outlast.programs.state.structure_changes import StructureChanges
 from outlast.programs.state.tensor_inventory import buffers, submodules
 from outlast.programs.state.tracking.derived_tensors import DerivedTensors
 from outlast.programs.state.tracking.frames import Frames
@@ -27,6 +28,8 @@ from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record, Re
 from outlast.programs.state.tracking.snapshot import COMPLETE, Change, Entry, Limits, Snapshot, array_hash, is_readable
 from outlast.utils.messages import credentials
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
+
+_WITHOUT_ELEMENTS = COMPLETE._replace(elements=0, hashed_bytes=None)
 
 
 class TrackedProgram:
@@ -112,6 +115,7 @@ class TrackedProgram:
         """Take the initial snapshot."""
         scope = self.scope
         scope.skip(part for o in self._optimizers for part in (getattr(o, "state", o), o.param_groups, *o.param_groups))
+        scope.initial_modules = set(sys.modules)
         scope.inspected = {*scope.inspected, *map(id, self.roots.values())}
         scope.filters = {**scope.filters, types.FunctionType: lambda f, name: not self.frames.has_cell(f, name)}
         self.read_frames()
@@ -204,6 +208,11 @@ class TrackedProgram:
             if not (isinstance(change.old, DTensor) and isinstance(change.value, nn.Parameter))  # FSDP2's all-gather
         ]
         return sorted(found, key=lambda change: change.is_new_variable)
+
+    def is_reachable(self, value: Any) -> bool:
+        """Return whether a tracked variable leads to an object now."""
+        entry = self.snapshot(limits=_WITHOUT_ELEMENTS).entries.get(id(value))
+        return entry is not None and self.is_tracked(entry.name)
 
     def is_tracked(self, name: str) -> bool:
         """Return whether neither the user nor an observation has excluded a name."""
@@ -312,6 +321,9 @@ class TrackedProgram:
         reader = RecordReader(self.initial, self._saved())
         failed = [r for r in records if self.is_tracked(r.name) and not (r.text and reader.apply(r))]
         self.lacking_secrets |= reader.lacking_secrets
+        for each in self.objects.others:
+            if isinstance(each, StructureChanges):
+                each.note_restored(reader.decoded_objects())
         self.frames.write()
         for optimizer, mirror in self.optimizer_states.values():
             if {"state", "param_groups"} <= mirror.keys():
@@ -341,8 +353,7 @@ def reachable_entries(scope: Scope) -> list[Entry]:
     """Return the objects that the variables on the stack lead to, the nearest first, without copying any tensor."""
     frames = Frames(scope)
     frames.read(ignored=())
-    limits = COMPLETE._replace(elements=0, hashed_bytes=None)
-    return [*Snapshot(frames.mirrors | frames.globals, scope, limits).entries.values()]
+    return [*Snapshot(frames.mirrors | frames.globals, scope, _WITHOUT_ELEMENTS).entries.values()]
 
 
 def _may_omit_state(o: Any) -> bool:

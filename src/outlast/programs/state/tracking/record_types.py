@@ -4,33 +4,54 @@ An encoder returns a list that begins with the type's tag. Its decoder gets the 
 the rest of that list. The tags and their fields are a stored format.
 """
 
+import array
+import functools
 import json
 import math
 import os
 import random
+import sys
 import weakref
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from tempfile import TemporaryDirectory
+from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from outlast.core.parallel.devices import decode_device, encode_device
-from outlast.programs.state.tracking.objects import MISSING, Kind, LoopNumber, assign, attributes, fill
+from outlast.programs.state.tracking import tables
+from outlast.programs.state.tracking.functions import Definitions, cell_contents, hash_code
+from outlast.programs.state.tracking.objects import (
+    MISSING,
+    Kind,
+    LoopNumber,
+    Scope,
+    assign,
+    attributes,
+    can_create,
+    create,
+    fill,
+    is_table,
+    kind_of_class,
+)
 from outlast.programs.state.tracking.ownership import CLOCKS
 from outlast.programs.state.tracking.snapshot import Snapshot, is_equal_array
-from outlast.programs.state.value_encoding import Encoder
+from outlast.programs.state.value_encoding import FACTORIES, Encoder, UnsupportedValue
 from outlast.utils.stored_types import SCALARS, class_path, find_class
 
 KEEP = ["keep"]
 """Stands for a part that can't be stored, so that the loading process keeps its own."""
 SUBCLASSED = (dict, OrderedDict, list, set, random.Random)
 """The standard types whose subclasses `encode_subclass` stores."""
+INDIVISIBLE = ("function", "method", "partial", "subclass", "pandas", "object array", "structured array")
+"""The tags of the values of which a process can't keep only a part. If one part can't be stored, it keeps the whole."""
 DECODERS: dict[str, Callable[..., Any]] = {}
 """The decoder of each tag."""
 _BIT_GENERATORS = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
@@ -40,10 +61,13 @@ class Writer(Protocol):
     """What the encoders use of a `RecordWriter`, which documents it."""
 
     snapshot: Snapshot
+    definitions: Definitions
 
     def encode(self, value: Any) -> Any: ...
 
     def encode_attribute(self, name: str, value: Any) -> Any: ...
+
+    def encode_cell(self, cell: CellType) -> Any: ...
 
     def encode_elements(self, value: Any) -> Any: ...
 
@@ -52,15 +76,12 @@ class Reader(Protocol):
     """What the decoders use of a `RecordReader`, which documents it."""
 
     snapshot: Snapshot
+    definitions: Definitions
     factories: list[Any]
 
     def decode(self, plain: Any, present: Any = MISSING) -> Any: ...
 
     def has_used(self, value: Any) -> bool: ...
-
-    def can_create(self, cls: type) -> bool: ...
-
-    def can_create_subclass(self, cls: type) -> bool: ...
 
 
 class Place(NamedTuple):
@@ -146,6 +167,62 @@ def _decode_array(reader: Reader, place: Place, tensor: Any) -> np.ndarray:
     return place.present if place.is_free and is_equal_array(place.present, value) else value
 
 
+def encode_array_by_parts(writer: Writer, value: np.ndarray) -> list[Any]:
+    """Encode a NumPy array that has a mask, fields or objects."""
+    if isinstance(value, np.ma.MaskedArray):
+        data = writer.encode_elements(value.data)
+        return ["masked array", data, writer.encode(np.ma.getmask(value).copy()), writer.encode(value.fill_value)]
+    if value.dtype.names:
+        fields = {name: writer.encode_elements(np.asarray(value)[name]) for name in value.dtype.names}
+        return ["structured array", value.shape, fields]
+    return ["object array", value.shape, writer.encode(value.ravel().tolist())]
+
+
+@_decodes("masked array")
+def _decode_masked_array(reader: Reader, _: Place, data: Any, mask: Any, fill_value: Any) -> np.ndarray:
+    return np.ma.MaskedArray(reader.decode(data), reader.decode(mask), fill_value=reader.decode(fill_value))
+
+
+@_decodes("structured array")
+def _decode_structured_array(reader: Reader, _: Place, shape: list[int], fields: Mapping[str, Any]) -> np.ndarray:
+    columns = {name: reader.decode(each) for name, each in fields.items()}
+    value = np.empty(shape, [(name, each.dtype, each.shape[len(shape) :]) for name, each in columns.items()])
+    for name, each in columns.items():
+        value[name] = each
+    return value
+
+
+@_decodes("object array")
+def _decode_object_array(reader: Reader, _: Place, shape: list[int], items: Any) -> np.ndarray:
+    return np.fromiter(reader.decode(items), object).reshape(shape)
+
+
+def encode_memory(writer: Writer, value: Any, memory: memoryview) -> list[Any]:
+    """Encode the bytes of an `array.array`. Those of any other object come back as a `bytearray`."""
+    typecode = value.typecode if type(value) is array.array else ""
+    return ["memory", typecode, writer.encode_elements(np.array(memory))]
+
+
+@_decodes("memory")
+def _decode_memory(reader: Reader, _: Place, typecode: str, elements: Any) -> Any:
+    data = bytearray(reader.decode(elements))
+    return array.array(typecode, data) if typecode else data
+
+
+def encode_pandas(writer: Writer, value: Any) -> list[Any]:
+    """Encode a value for which `tables.is_from_pandas` holds."""
+    return ["pandas", writer.encode(tables.take_apart(value))]
+
+
+@_decodes("pandas")
+def _decode_pandas(reader: Reader, place: Place, parts: Any) -> Any:
+    value = tables.put_together(reader.decode(parts))
+    if not (place.is_free and is_table(value) and type(place.present) is type(value)):
+        return value
+    fill(place.present, value)
+    return place.present
+
+
 def encode_leaf(tensor: Tensor, data: Any) -> list[Any]:
     """Encode a parameter or another leaf that requires a gradient, given its encoded elements."""
     return ["leaf", type(tensor) is nn.Parameter, tensor.requires_grad, data]
@@ -211,10 +288,8 @@ def _decode_generator(reader: Reader, place: Place, name: str, device: int | Non
 
 
 def encode_with_factory(writer: Writer, value: "defaultdict[Any, Any]", items: Any) -> list[Any]:
-    """Encode a `defaultdict` whose factory isn't a built-in type. A factory that training has created isn't stored."""
-    factory = value.default_factory
-    encoded_factory = writer.encode(factory) if id(factory) in writer.snapshot.entries else KEEP
-    return ["with factory", encoded_factory, writer.encode(items)]
+    """Encode a `defaultdict` whose factory isn't a built-in type."""
+    return ["with factory", writer.encode(value.default_factory), writer.encode(items)]
 
 
 @_decodes("with factory")
@@ -232,6 +307,14 @@ def standard_base(cls: type) -> Any:
     return next(base for base in cls.__mro__ if base.__module__ in ("builtins", "collections", "random"))
 
 
+def can_create_subclass(cls: type) -> bool:
+    """Return whether decoding may create an instance of a subclass of a standard collection or of `Random`."""
+    base = standard_base(cls)
+    has_own_fields = base not in SUBCLASSED or cls.__basicsize__ != base.__basicsize__
+    is_tracked = kind_of_class(cls) is not Kind.RESOURCE
+    return cls is not base and is_tracked and not (has_own_fields or hasattr(cls, "__del__"))
+
+
 def encode_subclass(writer: Writer, value: Any, contents: Any) -> list[Any]:
     """Encode an instance of a subclass of one of `SUBCLASSED`. A dictionary may be its own `__dict__`."""
     return ["subclass", class_path(value), writer.encode(contents), writer.encode(attributes(value))]
@@ -239,7 +322,7 @@ def encode_subclass(writer: Writer, value: Any, contents: Any) -> list[Any]:
 
 @_decodes("subclass")
 def _decode_subclass(reader: Reader, place: Place, name: str, contents: Any, own_attributes: Any) -> Any:
-    cls = find_class(name, object, reader.can_create_subclass)
+    cls = find_class(name, object, can_create_subclass)
     base = standard_base(cls)
     value = base.__new__(cls)
     place.on_created(value)
@@ -279,15 +362,141 @@ def _decode_temporary_directory(_: Reader, place: Place, path: str) -> Any:
     return value
 
 
+# Functions and classes ---------------------------------------------------------------------------
+
+
+def encode_code(writer: Writer, value: Any) -> list[Any]:
+    """Encode a class, a function or a method by its name, together with the values that it is bound to."""
+    if writer.snapshot.scope.is_imported_late(getattr(value, "__module__", None)):
+        raise UnsupportedValue
+    if isinstance(value, type):
+        name = f"{value.__module__}:{value.__qualname__}"
+        if _find_named_class(writer.definitions, name) is not value:
+            raise UnsupportedValue
+        return ["class name", name]
+    if type(value) is MethodType:
+        return ["method", writer.encode(value.__func__), writer.encode(value.__self__)]
+    if type(value) is functools.partial:
+        return ["partial", writer.encode((value.func, value.args, value.keywords, attributes(value)))]
+    return _encode_function(writer, value)
+
+
+def _find_named_class(definitions: Definitions, name: str) -> type:
+    return find_class(name, object, lambda cls: definitions.may_name(cls.__module__) or cls in FACTORIES.values())
+
+
+@_decodes("class name")
+def _decode_class_name(reader: Reader, _: Place, name: str) -> type:
+    return _find_named_class(reader.definitions, name)
+
+
+@_decodes("method")
+def _decode_method(reader: Reader, _: Place, function: Any, owner: Any) -> MethodType:
+    return MethodType(reader.decode(function), reader.decode(owner))
+
+
+@_decodes("partial")
+def _decode_partial(reader: Reader, _: Place, parts: Any) -> Any:
+    function, args, keywords, own_attributes = reader.decode(parts)
+    value = functools.partial(function, *args, **keywords)
+    vars(value).update(own_attributes)
+    return value
+
+
+def _encode_function(writer: Writer, function: FunctionType) -> list[Any]:
+    code = function.__code__
+    module = function.__globals__.get("__name__", "")
+    if attributes(sys.modules.get(module)) is not function.__globals__:
+        raise UnsupportedValue
+    is_in_library = not writer.snapshot.scope.is_users(module)
+    if is_in_library and _find_library_function(writer.definitions, module, function.__qualname__) is function:
+        return ["function name", module, function.__qualname__]
+    reference = module, code.co_qualname, hash_code(code)
+    if hash_code(writer.definitions.find_code(*reference)) != reference[2]:
+        raise UnsupportedValue
+    cells = dict[str, Any]()
+    values = dict[str, Any]()
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        frame = writer.definitions.frame_with(code, name)
+        value = cell_contents(cell)
+        if frame is not None and frame.f_locals.get(name, MISSING) is value:
+            cells[name] = None  # a running function's variable has its own record
+            continue
+        cells[name] = writer.encode_cell(cell)
+        if value is not MISSING and id(cell) not in writer.snapshot.entries:
+            values[name] = value
+    # The values follow all cells, because they may refer to this function.
+    contents = {name: writer.encode_attribute(name, value) for name, value in values.items()}
+    return ["function", reference, cells, contents, writer.encode(_function_members(function))]
+
+
+def _function_members(function: FunctionType) -> tuple[Any, ...]:
+    return function.__name__, function.__qualname__, function.__defaults__, function.__kwdefaults__, vars(function)
+
+
+@_decodes("function")
+def _decode_function(
+    reader: Reader,
+    place: Place,
+    reference: list[str],
+    cells: Mapping[str, Any],
+    contents: Mapping[str, Any],
+    members: Any,
+) -> FunctionType:
+    code = reader.definitions.find_code(*reference)
+    value = place.present
+    is_alike = place.is_free and type(value) is FunctionType and value.__code__ is code
+    own = dict(zip(code.co_freevars, value.__closure__ or (), strict=True)) if is_alike else {}
+    closure = {name: _closure_cell(reader, code, name, cells[name], own.get(name)) for name in code.co_freevars}
+    if not is_alike or any(cell is not own[name] for name, cell in closure.items()):
+        value = FunctionType(code, attributes(sys.modules[reference[0]]), closure=tuple(closure.values()))
+    place.on_created(value)
+    for name, each in contents.items():
+        closure[name].cell_contents = reader.decode(each, cell_contents(closure[name]))
+    decoded = reader.decode(members, _function_members(value))
+    value.__name__, value.__qualname__, value.__defaults__, value.__kwdefaults__, value.__dict__ = decoded
+    return value
+
+
+def _closure_cell(reader: Reader, code: CodeType, name: str, encoded: Any, present: CellType | None) -> CellType:
+    if encoded is not None:
+        return reader.decode(encoded, present)
+    frame = reader.definitions.frame_with(code, name)
+    if frame is None:
+        raise UnsupportedValue
+    return reader.definitions.cell_of(frame, name)
+
+
+@_decodes("cell")
+def _decode_cell(_: Reader, place: Place) -> CellType:
+    return place.present if place.is_free and type(place.present) is CellType else CellType()
+
+
+def _find_library_function(definitions: Definitions, module: str, name: str) -> Any:
+    found: Any = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    is_allowed = type(found) is FunctionType and definitions.may_name(found.__globals__.get("__name__"))
+    return found if is_allowed else MISSING
+
+
+@_decodes("function name")
+def _decode_function_name(reader: Reader, _: Place, module: str, name: str) -> FunctionType:
+    function = _find_library_function(reader.definitions, module, name)
+    if function is MISSING:
+        raise UnsupportedValue
+    return function
+
+
 # Other objects -----------------------------------------------------------------------------------
 
 
-def encode_object(writer: Writer, value: Any, members: Mapping[str, Any], can_create: bool) -> list[Any]:
-    """Encode an object by its attributes. Unless `can_create`, it can only update one that the loading process has."""
+def encode_object(writer: Writer, value: Any, members: Mapping[str, Any], is_complete: bool) -> list[Any]:
+    """Encode an object by its attributes. Unless `is_complete`, it can only update one that the loading process has."""
     buffers = attributes(value).get("_buffers", ()) if isinstance(value, nn.Module) else ()
     persistent = {name: name not in value._non_persistent_buffers_set for name in buffers}
     encoded = {name: writer.encode_attribute(name, each) for name, each in members.items() if name != "__class__"}
-    return ["object", class_path(value), can_create, persistent, encoded]
+    return ["object", class_path(value), is_complete, persistent, encoded]
 
 
 @_decodes("object")
@@ -295,38 +504,64 @@ def _decode_object(
     reader: Reader,
     place: Place,
     name: str,
-    can_create: bool,
+    is_complete: bool,
     persistent: Mapping[str, bool],
     members: Mapping[str, Any],
 ) -> Any:
     present = place.present
     is_available = place.is_new and class_path(present) == name and not reader.has_used(present)
-    if is_available and (not can_create or _is_shared(present, members)):
+    if is_available and (not is_complete or _may_update(present, members)):
         value = present
     else:
-        value = _create(find_class(name, object, lambda cls: can_create and reader.can_create(cls)), persistent)
+        value = _create(find_class(name, object, lambda cls: is_complete and can_create(cls)), persistent)
     place.on_created(value)
     own = reader.snapshot.scope.members(value, Kind.OBJECT)
     decoded = {key: reader.decode(each, own.get(key, MISSING)) for key, each in members.items()}
+    if value is present and is_complete:
+        decoded |= dict.fromkeys(own.keys() - {*members, "__class__"}, MISSING)
     for key, each in decoded.items():
         if each is not own.get(key, MISSING):
             assign(value, key, each)
     return value
 
 
-def _is_shared(value: Any, members: Mapping[str, Any]) -> bool:
-    """Return whether to update an object instead of replacing it, because hooks or resources may be tied to it."""
-    is_helper = callable(value) or hasattr(type(value), "state_dict")
-    return is_helper or is_blank(attributes(value)) or json.dumps(KEEP) in json.dumps(members)
+def _may_update(value: Any, members: Mapping[str, Any]) -> bool:
+    """Return whether to update an object that this process has made, to which hooks or resources may be tied.
+
+    One that is hashed by its contents is replaced, because it may be a key, or shared through a cache.
+    """
+    return type(value).__hash__ in (None, object.__hash__) or json.dumps(KEEP) in json.dumps(members)
 
 
 def _create(cls: Any, buffers: Mapping[str, bool]) -> Any:
     """Return an instance without calling its constructor. `buffers` says which of a module's are persistent."""
-    value = cls.__new__(cls)
+    value = create(cls)
     if isinstance(value, DataLoader):
         attributes(value)["_iterator"] = None
+    if isinstance(value, Optimizer):
+        Optimizer._patch_step_function(value)  # no step hook runs for a class until an instance has done this
     if isinstance(value, nn.Module):
         nn.Module.__init__(value)
         for key, is_persistent in buffers.items():
             value.register_buffer(key, None, is_persistent)
+    return value
+
+
+def has_state_methods(cls: type, scope: Scope) -> bool:
+    """Return whether the script defines how to get and set a class's state. A library's methods may load a pickle."""
+    methods = (getattr(cls, name, None) for name in ("__getstate__", "__setstate__"))
+    return can_create(cls) and all(scope.is_users(getattr(method, "__module__", None)) for method in methods)
+
+
+def encode_state(writer: Writer, value: Any, state: Any) -> list[Any]:
+    """Encode an object by the result of its `__getstate__`."""
+    return ["state", class_path(value), writer.encode(state)]
+
+
+@_decodes("state")
+def _decode_state(reader: Reader, place: Place, name: str, state: Any) -> Any:
+    cls = find_class(name, object, lambda cls: has_state_methods(cls, reader.snapshot.scope))
+    value = place.present if place.is_free and type(place.present) is cls else create(cls)
+    place.on_created(value)
+    value.__setstate__(reader.decode(state))
     return value

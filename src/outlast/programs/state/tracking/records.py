@@ -1,8 +1,8 @@
 """The stored form of changes. An object that existed when the loop began is stored as its path, and others by value.
 
-Decoding calls no constructor and imports nothing. It creates instances only of the user's classes, of layers, datasets
-and dataclasses, of classes that the program already has an instance of, and of the helpers that a library defines
-beside those. A value is decoded once when it is first encoded, to show that it would come back.
+Any object whose state is in Python can be stored. Decoding imports no module and calls no constructor that a record
+names: it updates an object that this process has, or allocates one of a class that passes `can_create`. A value
+is decoded once when it is first encoded, to show that it would come back.
 
 A value is a JSON scalar, or a list that begins with a tag. These tags are added to those of `value_encoding`:
 
@@ -15,16 +15,15 @@ A value is a JSON scalar, or a list that begins with a tag. These tags are added
 `record_types` has the tags of further types.
 """
 
-import dataclasses
 import json
-import sys
+import re
 import weakref
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cached_property, partial
 from itertools import chain
 from tempfile import TemporaryDirectory
-from types import SimpleNamespace
+from types import CellType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,24 +31,26 @@ import torch
 import xxhash
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
-from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.core.checkpoint.serialization import flatten, memory_of
 from outlast.core.parallel.devices import encode_device
 from outlast.errors import UserError
 from outlast.programs.state.tensor_inventory import has_own_tensors
-from outlast.programs.state.tracking import columns, record_types
+from outlast.programs.state.tracking import columns, record_types, tables
+from outlast.programs.state.tracking.functions import Definitions
 from outlast.programs.state.tracking.objects import (
     MISSING,
     Kind,
     assign,
     attributes,
+    can_create,
     fill,
     holds_resource,
     kind_of_class,
+    raw_memory,
 )
 from outlast.programs.state.tracking.ownership import ClockReadings
-from outlast.programs.state.tracking.record_types import DECODERS, KEEP, SUBCLASSED, Place, is_blank, standard_base
+from outlast.programs.state.tracking.record_types import DECODERS, KEEP, Place, can_create_subclass, is_blank
 from outlast.programs.state.tracking.snapshot import (
     KEYED,
     MAX_HASHED_BYTES,
@@ -83,6 +84,10 @@ _MIN_REORDERED = 500_000
 """From this length on, even a list of numbers or strings is stored as a permutation of its initial items."""
 _MUTABLE = ("list", "deque", "set", "dict", "OrderedDict", "defaultdict")
 _ALWAYS_REBUILT = frozenset({list, deque, set, dict, np.ndarray, Tensor})
+_UNSUPPORTED = (UnsupportedValue, UserError, TypeError, ValueError, NotImplementedError)
+_HOOKS = re.compile(r"\._\w+_hooks(\[\d+\])?$")
+"""Matches the names of the dictionaries in which PyTorch keeps an optimizer's hooks, and of their items."""
+_REGISTERED = re.compile(r'\["(function|method|partial)", |\["object", "[^"]*(optim|sched)', re.IGNORECASE)
 _Mention = tuple[Any, list[Any], dict[Kind, str]]
 """A new object, what refers to it, and the problems in it."""
 
@@ -117,6 +122,11 @@ class Record(NamedTuple):
         """The `Change.subject` of the recorded change."""
         return self.name, self.is_in_place
 
+    @property
+    def may_be_registered(self) -> bool:
+        """Whether the value holds a function, an optimizer or a scheduler, to which a framework may refer too."""
+        return bool(_REGISTERED.search(self.text))
+
     def digest(self) -> str:
         """Return a short hash of the value."""
         hashes = [array_hash(t, MAX_HASHED_BYTES * t.is_cpu) for t in self.tensors if not isinstance(t, DTensor)]
@@ -137,30 +147,7 @@ class _References:
         self.snapshot = snapshot
         self._saved = saved
         self._saved_names = {id(value): name for name, value in saved.items()}
-
-    @cached_property
-    def _classes(self) -> set[type]:
-        entries = self.snapshot.entries.values()
-        return {type(entry.value) for entry in entries if entry.kind not in (Kind.OPAQUE, Kind.RESOURCE)}
-
-    @cached_property
-    def _subpackages(self) -> set[str]:
-        """The libraries' packages that have a module with one of `_classes`, such as `lightning.fabric.loggers`."""
-        modules = {str(cls.__module__) for cls in self._classes}
-        return {_subpackage(name) for name in modules if name.partition(".")[0] not in sys.stdlib_module_names}
-
-    def can_create_subclass(self, cls: type) -> bool:
-        """Return whether decoding may create an instance of a subclass of a standard collection or of `Random`."""
-        is_allowed = self.snapshot.scope.is_users(cls.__module__) or cls in self._classes
-        return is_allowed and cls is not (base := standard_base(cls)) and base in SUBCLASSED
-
-    def can_create(self, cls: type) -> bool:
-        """Return whether decoding may create an instance of a class from its attributes."""
-        is_known = issubclass(cls, nn.Module | Dataset | Sampler | DataLoader) or dataclasses.is_dataclass(cls)
-        is_allowed = is_known or self.snapshot.scope.is_users(cls.__module__) or cls in self._classes
-        # A library's object may create a part at its first use, as a logger does the writer that buffers its rows.
-        is_helper = _subpackage(str(cls.__module__)) in self._subpackages and not hasattr(cls, "__del__")
-        return cls is SimpleNamespace or ((is_allowed or is_helper) and cls.__new__ is object.__new__)
+        self.definitions = Definitions(snapshot.scope)
 
 
 class RecordWriter(_References, Encoder):
@@ -184,6 +171,7 @@ class RecordWriter(_References, Encoder):
     ) -> None:
         super().__init__(snapshot, saved)
         self._at = at
+        self._cell: CellType | None = None
         self._clocks = clocks
         self._verified = verified
         credentials.remember_process()
@@ -215,7 +203,10 @@ class RecordWriter(_References, Encoder):
         self._begin_record(change.name, is_history=entry.kind is Kind.SEQUENCE)
         try:
             path = self.encode(change.path)
-            if value is MISSING:
+            if entry.kind is Kind.OPAQUE:
+                value = entry.value
+                plain = self._whole(value)
+            elif value is MISSING:
                 plain = self._unsupported(entry.value, entry.kind)
             elif entry.kind is Kind.ARRAY:
                 plain = self.encode_elements(value.detach() if isinstance(value, Tensor) else value)
@@ -231,8 +222,8 @@ class RecordWriter(_References, Encoder):
             action = "buffer" if change.key in attributes(entry.value).get("_buffers", ()) else action
             text = "" if value is MISSING else json.dumps([path, action, plain])
             self._earlier |= self._seen
-        except RecursionError:
-            self._problems = {Kind.VALUE: "is nested too deeply"}
+        except Exception as e:
+            self._problems = {Kind.VALUE: _describe_failure(value, e)}
             self.tensors = []
             self._numbers.clear()
         problem = self._problems.get(Kind.ITERATOR) or next(iter(self._problems.values()), "")
@@ -271,8 +262,13 @@ class RecordWriter(_References, Encoder):
             else:
                 parts = self.snapshot.view(value).contents or ()
             return all(part is None or self._is_resource(part, depth - 1) for part in parts)
-        is_new_handle = self.snapshot.scope.is_in_library(value) and not self.can_create(type(value))
+        # A library's object with a file or a lock is state only if the program began with a similar one.
+        is_new_handle = self.snapshot.scope.is_in_library(value) and type(value) not in self._initial_classes
         return kind is Kind.RESOURCE or is_own_iterator(value) or (is_new_handle and holds_resource(value))
+
+    @cached_property
+    def _initial_classes(self) -> set[type]:
+        return {type(entry.value) for entry in self.snapshot.entries.values() if entry.kind is Kind.OBJECT}
 
     def _member(self, name: str, value: Any, initial: Any = None) -> Any:
         if type(value) is str:
@@ -284,6 +280,11 @@ class RecordWriter(_References, Encoder):
     def encode_attribute(self, name: str, value: Any) -> Any:
         """Return an attribute of a new object as JSON."""
         return self._member(f"{self._name}.{name}", value)
+
+    def encode_cell(self, cell: CellType) -> Any:
+        """Return a closure's cell as JSON, without its contents, which the function's encoder adds."""
+        self._cell = cell
+        return self.encode(cell)
 
     def encode(self, value: Any) -> Any:
         """Return a value as JSON. A part that can't be stored is marked, so that the loading process keeps its own."""
@@ -307,6 +308,7 @@ class RecordWriter(_References, Encoder):
         kind = self.snapshot.scope.kind_of(value)
         kind = Kind.RESOURCE if kind is Kind.OBJECT and self._is_resource(value) else kind
         outer, self._problems = self._problems, {}
+        sizes = len(self.tensors), len(self._seen), len(self._numbers)
         try:
             if kind is Kind.VALUE or isinstance(value, tuple):
                 return self._immutable(value)
@@ -314,13 +316,29 @@ class RecordWriter(_References, Encoder):
             self._num_mentioned[self._name] += 1
             self._seen[id(value)] = value, ["same", self._name, number], self._problems
             self._originals[self._name, number] = value
-            return ["new", number, self._mutable(value, kind)]
-        except (UnsupportedValue, UserError, TypeError, ValueError, NotImplementedError):
+            plain = self._mutable(value, kind)
+            if plain[0] in record_types.INDIVISIBLE and any(each != SECRET for each in self._problems.values()):
+                raise UnsupportedValue
+            return ["new", number, plain]
+        except RecursionError:
+            raise
+        except Exception as e:
+            self._discard_parts(*sizes)
             self._seen[id(value)] = value, self._unsupported(value, kind), self._problems
+            if not isinstance(e, _UNSUPPORTED):
+                self._problems[kind] = _describe_failure(value, e)
             return KEEP
         finally:
             outer |= self._problems
             self._problems = outer
+
+    def _discard_parts(self, num_tensors: int, num_seen: int, num_numbers: int) -> None:
+        """Forget the parts of a value that isn't stored after all, so that no later value refers to them."""
+        del self.tensors[num_tensors:]
+        while len(self._seen) > num_seen:
+            self._seen.popitem()
+        while len(self._numbers) > num_numbers:
+            self._numbers.popitem()
 
     def _text(self, text: str, name: str = "") -> Any:
         concealed = credentials.conceal(text, name)
@@ -337,6 +355,8 @@ class RecordWriter(_References, Encoder):
         try:
             return Encoder.encode(self, value)
         except UnsupportedValue:
+            if tables.is_from_pandas(value):
+                return record_types.encode_pandas(self, value)
             if isinstance(value, torch.device):
                 return record_types.encode_torch_device(value)
             if not isinstance(value, int):
@@ -352,14 +372,24 @@ class RecordWriter(_References, Encoder):
             return record_types.encode_weakref(self, value)
         if cls is TemporaryDirectory:
             return record_types.encode_temporary_directory(value)
+        if value is self._cell:
+            return ["cell"]
+        if cls in (FunctionType, MethodType, partial) or issubclass(cls, type):
+            if _HOOKS.search(self._name):  # the script registers a hook again, under another handle
+                raise UnsupportedValue
+            return record_types.encode_code(self, value)
+        if kind is Kind.OPAQUE or tables.is_from_pandas(value):
+            return self._whole(value)
         contents = self.snapshot.view(value, self._at, kind).contents
         if contents is None or kind is Kind.VARIABLES:
             raise UnsupportedValue
+        if self.snapshot.scope.is_imported_late(cls.__module__):
+            self._problems[kind] = f"holds an object of type {cls.__name__}, whose module training has imported"
         for key, secret in secret_members(kind, contents):
             credentials.remember(name := f"{self._name}.{key}", secret, is_initial=False)
             if kind is Kind.DICT:  # an object's attributes are encoded with their names
                 contents = {**contents, key: _NamedSecret(name, secret)}
-        if kind is not Kind.OBJECT and self.can_create_subclass(cls):
+        if kind is not Kind.OBJECT and can_create_subclass(cls):
             return record_types.encode_subclass(self, value, contents)
         if kind is Kind.GENERATOR:
             return record_types.encode_generator(self, value, contents)
@@ -370,13 +400,25 @@ class RecordWriter(_References, Encoder):
             if len(contents) >= columns.MIN_LENGTH and head[0] != "derived":
                 return self._columns(head, contents)
             return [*head, [*map(self.encode, parts)]]
-        if cls.__module__ in ("builtins", "functools") or isinstance(value, type):
+        if cls.__module__ == "builtins":
             raise UnsupportedValue
         hidden = self.snapshot.scope.hidden_attributes(value)
+        if record_types.has_state_methods(cls, self.snapshot.scope) and not self._can_store(contents, value):
+            state = value.__getstate__()
+            if self._can_store({"state": state}, value):
+                return record_types.encode_state(self, value, state)
         if self._can_recreate(value, hidden):
-            return record_types.encode_object(self, value, contents | hidden, can_create=True)
+            return record_types.encode_object(self, value, contents | hidden, is_complete=True)
         self._unsupported(value, kind)
-        return record_types.encode_object(self, value, contents, can_create=False)
+        return record_types.encode_object(self, value, contents, is_complete=False)
+
+    def _whole(self, value: Any) -> list[Any]:
+        """Return a table or a byte array, which have no members that are tracked."""
+        if tables.is_from_pandas(value):
+            return record_types.encode_pandas(self, value)
+        if (memory := raw_memory(value)) is None:
+            raise UnsupportedValue
+        return record_types.encode_memory(self, value, memory)
 
     def _columns(self, head: Sequence[Any], contents: Any) -> list[Any]:
         """Return a long collection with a column of its items, or one of its keys and one of its values."""
@@ -423,7 +465,7 @@ class RecordWriter(_References, Encoder):
         is_users = self.snapshot.scope.is_users(cls.__module__) and not issubclass(cls, (*self.snapshot.scope.filters,))
         has_other_state = any(vars(base).get("__slots__") for base in cls.__mro__) or not cls.__dictoffset__
         is_helper = kind_of_class(cls) or callable(value) or hasattr(cls, "state_dict") or hasattr(cls, "__setstate__")
-        return is_users and not (has_other_state or is_helper) and self.can_create(cls)
+        return is_users and not (has_other_state or is_helper) and can_create(cls)
 
     def _can_recreate(self, value: Any, hidden: Mapping[str, Any]) -> bool:
         """Return whether decoding may build a complete copy of an object, which includes the `hidden` attributes."""
@@ -433,16 +475,18 @@ class RecordWriter(_References, Encoder):
                 return False
             # The model's tensors are loaded before its new layers would be built, so those must have none of their own.
             is_saved = is_saved and has_own_tensors(value)
-        return self.can_create(type(value)) and not is_saved and (not hidden or self._can_store(hidden))
+        return can_create(type(value)) and not is_saved and (not hidden or self._can_store(hidden, value))
 
-    def _can_store(self, members: Mapping[str, Any]) -> bool:
-        """Return whether some attributes can be encoded completely. This writer's state doesn't change."""
+    def _can_store(self, members: Mapping[str, Any], owner: Any) -> bool:
+        """Return whether some attributes of an object can be encoded completely. This writer's state doesn't change."""
         trial = RecordWriter(self.snapshot, self._saved, self._clocks, self._at, self._verified)
         trial._begin_record(self._name, is_history=True)
         trial._earlier = self._earlier | self._seen
+        trial._earlier[id(owner)] = owner, KEEP, {}
         trial._in_columns = [*self._in_columns]
-        for each in members.values():
-            trial.encode(each)
+        for name, each in members.items():
+            if name != "__class__":
+                trial.encode(each)
         return not trial._problems
 
     def _array(self, value: Any) -> Any:
@@ -473,6 +517,8 @@ class RecordWriter(_References, Encoder):
     def encode_elements(self, value: Any) -> Any:
         """Return the elements of a tensor or array as JSON."""
         if isinstance(value, np.ndarray):
+            if value.dtype.kind == "O" or value.dtype.names or isinstance(value, np.ma.MaskedArray):
+                return record_types.encode_array_by_parts(self, value)
             if value.size <= MAX_INLINE_ELEMENTS or value.dtype.kind not in "biuf":
                 return Encoder.encode(self, value)
             return record_types.encode_array(self, value)
@@ -504,6 +550,10 @@ class RecordReader(_References):
     def has_used(self, value: Any) -> bool:
         """Return whether an object already stands for a decoded value."""
         return id(value) in self._used
+
+    def decoded_objects(self) -> Collection[Any]:
+        """Return the mutable objects that the records have created or updated."""
+        return self._decoded.values()
 
     def on_created(self, first_number: int, items: Sequence[Any]) -> None:
         """Note the mutable items of a column, to which other values may refer."""
@@ -548,7 +598,8 @@ class RecordReader(_References):
                 assign(target, key, value)
 
     def _is_new(self, present: Any) -> bool:
-        return present is not MISSING and present is not None and id(present) not in self.snapshot.entries
+        is_initial = id(present) in self.snapshot.entries or id(present) in self.snapshot.hashed_ids
+        return present is not MISSING and present is not None and not is_initial
 
     def decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
         """Rebuild a value. The `present` one at its place is kept if it is equal, because others may refer to it."""
@@ -660,6 +711,13 @@ class TrialReader(RecordReader):
                 return super().decode(plain, defaultdict(dict))
             case ["same", name, number]:
                 return self._originals[name, number]
+            case ["new", number, ["state", _, state]]:
+                self.decode(state)
+                return self._originals[self._name, number]
+            case ["new", number, ["function", _, _, contents, members]]:  # it would be tied to the program's cells
+                for part in (*contents.values(), members):
+                    self.decode(part)
+                return self._originals[self._name, number]
             case ["new", number, _]:
                 outer, self._lost = self._lost, (original := self._originals[self._name, number])
                 value = original if hasattr(type(original), "__del__") else super().decode(plain, present)
@@ -678,8 +736,14 @@ def _ordered_parts(value: Any) -> list[Any]:
     return [*value] if isinstance(value, list | tuple) else []
 
 
-def _subpackage(module: str) -> str:
-    return module.rpartition(".")[0] or module
+def _describe_failure(value: Any, error: Exception) -> str:
+    """Return the `Record.problem` of a value whose encoding has raised an error."""
+    if isinstance(error, RecursionError):
+        return "is nested too deeply"
+    problem = f"holds an object of type {type(value).__name__}"
+    if isinstance(error, _UNSUPPORTED):
+        return problem
+    return f"{problem} that raises {type(error).__name__} when it is read"
 
 
 def _is_unrevealable(plain: Any) -> bool:

@@ -238,6 +238,8 @@ class Snapshot:
         """The fields of all items of each long collection."""
         self._partly_inspected = list[Entry]()
         self._complete_hashes: dict[Entry, int] | None = None
+        self.hashed_ids = set[int]()
+        """The ids of the instances in long collections that have no entry, and that `compare_completely` has hashed."""
         self._edited = list[Entry]()
         """The partly inspected collections of which `compare_completely` has found an item to have changed."""
         self._uninspected = dict[int, Entry]()
@@ -445,7 +447,11 @@ class Snapshot:
         if kind_of_class(type(value)) is Kind.VALUE:  # a new value may get the id of the one that it replaces
             is_hashable = type(value).__hash__ and not self.scope.is_users(type(value).__module__)
             return hash(value) if is_hashable else id(value)
-        return id(value) if id(value) in self.entries else (id(value), self._state_of(value))
+        if id(value) in self.entries:
+            return id(value)
+        if self._complete_hashes is None and kind_of_class(type(value)) in (None, Kind.OBJECT):
+            self.hashed_ids.add(id(value))
+        return id(value), self._state_of(value)
 
     def _state_of(self, value: Any) -> Any:
         """Return all of an object's own state, with hashes in place of elements."""
@@ -619,7 +625,7 @@ def _hashed_part(array: Any, max_bytes: int) -> Any:
 def _opaque_signature(value: Any) -> Any:
     """Return a hash of a table, a byte array or a ctypes object, or None for any other opaque object."""
     if is_table(value):
-        return value.shape, hash(value.iloc[:: value.size // _SAMPLED_ELEMENTS + 1].to_csv())
+        return value.shape, hash(value.iloc[:: value.size // _SAMPLED_ELEMENTS + 1].to_csv()), str(value.dtypes)
     memory = raw_memory(value)
     return None if memory is None else array_hash(np.frombuffer(memory, np.uint8))
 

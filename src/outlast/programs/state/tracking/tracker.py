@@ -26,6 +26,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from outlast.config.context import remedies
 from outlast.core.checkpoint.state_dict import StoredState
@@ -68,9 +69,13 @@ _WITHHELD = (
     "warning: {} held a credential that training had obtained. It wasn't saved, so this process has its own value or "
     "a placeholder there. Obtain it again after a restart, or rename its variable if it is no secret"
 )
+_UNSEEN_OPTIMIZER = (
+    "warning: none of the script's variables leads to an optimizer {}, so a resume lacks its state. Keep it in a "
+    "variable, or create it before the loop"
+)
 _HASHING_SHARE = 0.01
 """The share of the run's time that may go to hashing large values. Only the start and exported states may exceed it."""
-_SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET)
+_SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET, Kind.OPAQUE)
 
 Recorded = Sequence[tuple[Change, Record]]
 
@@ -131,6 +136,8 @@ class StateTracker:
         self._reassigned: dict[str, tuple[Callable[[], Any], int, Callable[[], Any]]] = {}
         """For each variable that gets a new iterator in every step: the last one seen, `num_commits` then, and a
         function that reads the variable."""
+        self._other_optimizers = weakref.WeakSet[Optimizer]()
+        self._checked_optimizer_classes = set[type]()
         self._may_hash_at = 0.0
         self._optional: dict[str, Callable[[], Any]] = {}
         """References to the optional values that couldn't be stored at the last examination, by name."""
@@ -168,6 +175,15 @@ class StateTracker:
         if new := [name for name in names if (text, summarize([name])) not in self._reported]:
             self._reported |= {(text, summarize([name])) for name in new}
             self._log(StartupNotice(code, text.replace("{}", summarize(new)) + SEE_STATE))
+
+    def check_optimizer(self, optimizer: Optimizer) -> None:
+        """Warn of an optimizer outside the training state that has made several steps, unless it is tracked."""
+        if optimizer in self._other_optimizers and type(optimizer) not in self._checked_optimizer_classes:
+            self._checked_optimizer_classes.add(type(optimizer))
+            if not self.program.is_reachable(optimizer):
+                self.report([type(optimizer).__name__], _UNSEEN_OPTIMIZER)
+            self.program.frames.release_values()
+        self._other_optimizers.add(optimizer)
 
     def report_lacking_secrets(self) -> None:
         """Name the stateful objects' values that were loaded with a placeholder in place of a secret."""
@@ -277,14 +293,16 @@ class StateTracker:
     def opening_code(self, epoch: int | None = None, kept: Collection[int] = ()) -> Iterator[list[Change]]:
         """Context manager for the start of training or of an epoch, which a restarted process runs again.
 
-        It yields a list that receives the changes which can't be stored, and which so need no warning.
+        It yields a list that receives the changes for which a restart must run that code: those which can't be stored,
+        and which so need no warning, and those which the code may also have registered out of the tracker's sight.
         """
         changes = self.program.changes() if epoch is None else self.begin_epoch(epoch, kept)
         before = {change.subject: _parts(change) for change in changes}
         with self._hook_flags.starting() if epoch is None else nullcontext():
             yield (found := [])
         new = [c for c in self.program.changes() if not is_same(before.get(c.subject), _parts(c))]
-        found += [change for change, record in zip(new, self.program.write(new), strict=True) if record.problem]
+        recorded = zip(new, self.program.write(new), strict=True)
+        found += [change for change, record in recorded if record.problem or record.may_be_registered]
         self._recreated_in_epoch = {change.name for change in found}
         self.recreated |= self._recreated_in_epoch if epoch is None else set()
 
