@@ -47,6 +47,22 @@ def tracked_callbacks(trainer: Any) -> dict[str, Any]:
     return _by_name([*stateful, *lambdas])  # stored runs know the former by their positions among themselves
 
 
+def _local_subclasses(trainer: Any) -> dict[str, Any]:
+    """Return by name the callbacks that extend one whose own attributes belong to each process."""
+    return _by_name(c for c in trainer.callbacks if inherits(c, _LOCAL_CALLBACKS) and not is_builtin(type(c)))
+
+
+def _is_added_to_callback(callback: Any, name: str) -> bool:
+    """Return whether an attribute of a callback is neither Lightning's, nor a method that has been replaced."""
+    bases = filter(is_builtin, type(callback).__mro__)
+    return not any(name in vars(base) or name in _assigned_to_self(base.__module__) for base in bases)
+
+
+@cache
+def _assigned_to_self(module: str) -> set[str]:
+    return assigned_in_module(module, "self")
+
+
 def _is_stateful(callback: Any) -> bool:
     is_tracked = not is_builtin(type(callback)) or inherits(callback, _TRACKED_BUILTINS)
     return is_tracked and not inherits(callback, _LOCAL_CALLBACKS)
@@ -121,15 +137,19 @@ class UserAttributes(DeferredState):
     def attach(self, tracker: StateTracker) -> None:
         """Have a run's tracker cover the `fit`."""
         self.tracker = tracker
-        tracker.program.roots = self.roots | {"schedulers": self._trainer.lr_scheduler_configs} | tracker.program.roots
+        subclasses = _local_subclasses(self._trainer)
+        roots = subclasses | self.roots
+        tracker.program.roots = roots | {"schedulers": self._trainer.lr_scheduler_configs} | tracker.program.roots
         tracker.restores_itself = False
         scope = tracker.program.scope
         scope.tracks_modes = True
-        scope.inspected = set(map(id, self.roots.values()))
+        scope.inspected = set(map(id, roots.values()))
         scope.skip(callback for callback in self._trainer.callbacks if id(callback) not in scope.inspected)
         limit_to_program(scope, self._trainer)
+        scope.filters = {**scope.filters, tuple(map(type, subclasses.values())): _is_added_to_callback}
         opaque_types = (*scope.opaque_types, DataLoader, Dataset, Sampler)
         batch_scope = BatchScope(**vars(scope) | {"opaque_types": opaque_types, "follows_code": False})
+        batch_scope.skip(subclasses.values())
         batch_scope.skip([getattr(self._loader, "dataset", self._loader), *self._trainer.optimizers])
         self.watcher = BatchWatcher(tracker, self.roots, batch_scope, METRICS)
 

@@ -1,6 +1,7 @@
 """What a Lightning run checks and restores when it is started again."""
 
 import os
+import re
 import signal
 from pathlib import Path
 from typing import Any
@@ -103,3 +104,41 @@ def test_a_stream_of_the_step_and_late_objects_resume(tmp_path: Path, capsys: py
     assert "LateObjects.metric has changed, but holds an object of type MeanMetric" in out
     assert "LateObjects.copy has changed" not in out
     assert fit(tmp_path / "resumed", callback=LateObjects) == fit(tmp_path / "undisturbed", callback=LateObjects)
+
+
+class LowestEpoch(L.pytorch.callbacks.ModelCheckpoint):
+    def __init__(self) -> None:
+        super().__init__()
+        self.scores = list[int]()
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        super().on_train_epoch_end(trainer, module)
+        self.scores.append(abs(trainer.current_epoch - 1))
+
+
+class CountingBar(L.pytorch.callbacks.TQDMProgressBar):
+    num_batches = 0
+
+    def on_train_batch_end(self, *args: Any) -> None:
+        super().on_train_batch_end(*args)
+        self.num_batches += 1
+
+
+def test_what_a_subclass_adds_to_a_checkpoint_callback_or_a_progress_bar_is_restored(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def fit_until(stop: int) -> tuple[list[int], int]:
+        torch.manual_seed(0)
+        lowest, bar = LowestEpoch(), CountingBar()
+        trainer = L.Trainer(
+            default_root_dir=tmp_path, max_epochs=4, accelerator="cpu", logger=False, callbacks=[lowest, bar]
+        )
+        survive(trainer)
+        trainer.fit(Module([1.0, 2.0], stop), DataLoader(torch.ones(6, 4), 2))
+        return lowest.scores, bar.num_batches
+
+    for stop in (4, 7, 10):
+        with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+            fit_until(stop)
+    assert fit_until(-1) == ([1, 0, 1, 2], 12)
+    assert not re.search(r"warning: (LowestEpoch|CountingBar)", capsys.readouterr().out)
