@@ -48,16 +48,24 @@ def _wraps_optimizer(optimizer: Optimizer) -> bool:
 
 
 def _container(modules: Mapping[str, nn.Module]) -> nn.Module:
-    """Return a module whose children are those of some modules that have tensors, and aren't part of another."""
+    """Return a module whose children are those of some modules that have tensors, and aren't part of another.
+
+    A module with a tensor on the meta device is left to the tracker, because that tensor has no values to save.
+    """
+    modules = {name: module for name, module in modules.items() if not any(t.is_meta for t in _tensors(module))}
     parts = {id(part) for module in modules.values() for child in module.children() for part in child.modules()}
     container = nn.Module()
     for name, module in modules.items():
-        if id(module) not in parts and any(True for _ in (*module.parameters(), *module.buffers())):
+        if id(module) not in parts and _tensors(module):
             key = re.sub(r"\W+", "_", name.rpartition("().")[2]).strip("_")
             while hasattr(container, key):
                 key += "_"
             container.add_module(key, module)
     return container
+
+
+def _tensors(module: nn.Module) -> list[Tensor]:
+    return [*module.parameters(), *module.buffers()]
 
 
 class Gradients:

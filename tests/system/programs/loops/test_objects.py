@@ -44,6 +44,10 @@ PROGRAMS = {
             scheduler = schedules.SequentialLR(optimizer, stages, [3])""",
         "update": "            scheduler and scheduler.step()",
     },
+    "a model on the meta device": {
+        "setup": "    reference = nn.Linear(400, 100, device='meta')",
+        "loss": "            loss = loss * reference.weight.numel() / 40_000",
+    },
     "data frames": {
         "setup": """
     import pandas as pd

@@ -340,3 +340,30 @@ def test_a_record_that_names_a_way_to_run_commands_is_rejected(tmp_path: Path, m
     assert [value for value in forged_values(module, name, f"touch {tmp_path}/ran") if apply(value)] == []
     assert program.callback is None and not (tmp_path / "ran").exists()
     assert apply(["function name", "torch.nn.functional", "relu"]) and program.callback is torch.nn.functional.relu
+
+
+def test_a_tensor_without_data_is_named_and_hides_no_other_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PyTorch raises when the storage of an output that a CUDA graph has overwritten is used."""
+    early, late = torch.ones(3), torch.ones(300)
+    snapshot = complete_snapshot(program := SimpleNamespace(early=early))
+    storage_of = torch.Tensor.untyped_storage
+
+    def untyped_storage(tensor: torch.Tensor) -> Any:
+        if tensor.data_ptr() in (early.data_ptr(), late.data_ptr()):
+            raise RuntimeError("this output has been overwritten")
+        return storage_of(tensor)
+
+    monkeypatch.setattr(torch.Tensor, "untyped_storage", untyped_storage)
+    vars(program).update(late=[late], shapes=torch.ones(2, device="meta"), total=torch.ones(2))
+    problems = {record.name: record.problem for record in records_of(snapshot)}
+    assert problems.pop("program.total") == "" and "raises RuntimeError" in problems["program.late"]
+    assert problems.keys() == {"program.early", "program.late", "program.shapes"} and all(problems.values())
+
+
+def test_an_error_in_reading_a_value_names_it() -> None:
+    class Unprintable:
+        def __str__(self) -> str:
+            raise OSError
+
+    with pytest.raises(OSError, match=r"outlast was reading program\.table"):
+        complete_snapshot(SimpleNamespace(table=pd.DataFrame({"a": [Unprintable()]})))

@@ -51,6 +51,7 @@ _MAX_NESTED_ITEMS = 20_000
 """A complete snapshot only hashes the items of nested collections that seem to have more than this together."""
 _SAMPLED_ELEMENTS = 4096
 _SAMPLED_ITEMS = 256
+_READ_FAILURE = "outlast was reading {}, to find out whether training changes it"
 _COLLECTIONS = (Kind.SEQUENCE, Kind.SET, Kind.DICT)
 _EXTENSIBLE = (*_COLLECTIONS, Kind.GENERATOR)
 KEYED = (Kind.DICT, Kind.VARIABLES, Kind.OBJECT)
@@ -251,7 +252,11 @@ class Snapshot:
             if id(value) in self.entries or kind_of_class(type(value)) is Kind.VALUE:
                 continue
             reused = reuse(value)
-            read = reused or self._read_unhashed(value)
+            try:
+                read = reused or self._read_unhashed(value)
+            except Exception as e:
+                e.add_note(_READ_FAILURE.format(parent.name_of(key) if parent else key))
+                raise
             entry = Entry(value, read.kind, read.contents, read.signature, parent, key, sample_of, num_alike)
             self.entries[id(value)] = entry
             if entry.kind is Kind.ARRAY and not reused:
@@ -402,7 +407,12 @@ class Snapshot:
         for entry in entries:
             if entry.contents is entry.value or (entry.contents is None and entry.signature is None):
                 continue
-            if changes := _compare(entry, arrays.get(entry) or self.view(entry.value, at, entry.kind)):
+            try:
+                changes = _compare(entry, arrays.get(entry) or self.view(entry.value, at, entry.kind))
+            except Exception as e:
+                e.add_note(_READ_FAILURE.format(entry.name))
+                raise
+            if changes:
                 yield entry, changes
 
     def _entries_to_compare(self) -> Collection[Entry]:
@@ -437,8 +447,12 @@ class Snapshot:
 
     def _complete_hash(self, entry: Entry) -> int:
         """Return a hash of an array's elements, or of the present state of the items that a collection has had."""
-        state = entry.contents if entry.kind in _COLLECTIONS else self._state_of(entry.value)
-        return hash_contents(state, self._describe_item)
+        try:
+            state = entry.contents if entry.kind in _COLLECTIONS else self._state_of(entry.value)
+            return hash_contents(state, self._describe_item)
+        except Exception as e:
+            e.add_note(_READ_FAILURE.format(entry.name))
+            raise
 
     def _describe_item(self, value: Any) -> Any:
         """Return what `hash_contents` reads of an object in a collection."""
@@ -587,7 +601,12 @@ def is_readable(array: Any) -> bool:
         return array.flags.writeable and not isinstance(array.base, np.memmap)
     t = local(array)
     is_dense = type(t) in (Tensor, nn.Parameter) and t.layout is torch.strided and not (t.is_nested or t.is_quantized)
-    return is_dense and not t.is_meta and (t.untyped_storage().nbytes() > 0 or not t.numel())  # FSDP2 frees storages
+    if not is_dense or t.is_meta:
+        return False
+    try:
+        return t.untyped_storage().nbytes() > 0 or not t.numel()  # FSDP2 frees storages
+    except RuntimeError:  # a CUDA graph has overwritten its earlier output
+        return False
 
 
 def array_hash(array: Any, max_bytes: int | None = MAX_HASHED_BYTES) -> Any:
