@@ -565,6 +565,19 @@ def test_a_time_budget_starts_again(tmp_path, clock):
     assert train(tmp_path, lines | {"result": f"began > {getattr(time, clock)()}"}).endswith("True]")
 
 
+@pytest.mark.parametrize("clock", ["time", "perf_counter"])
+def test_the_time_since_a_reading_above_the_loop_goes_on_growing(tmp_path, clock):
+    lines = {
+        "setup": f"began, own = time.{clock}(), time.{clock}(); durations, constant = [], {getattr(time, clock)()}",
+        "update": f"time.sleep(step == 1); durations.append(time.{clock}() - began)",
+        "result": "durations == sorted(durations), own - began > 1, constant",
+    }
+    for stop in (4, 6, 11):
+        train_until(tmp_path, lines, stop, untracked=["own"])
+    constant = lines["setup"].rpartition(" ")[2]
+    assert train(tmp_path, lines, untracked=["own"]).endswith(f"True, True, {constant}]")
+
+
 def test_of_the_values_that_differ_between_groups_only_flags_and_their_own_totals_are_dropped():
     leader = {"best": ("a", "float", True, False), "opened": ("a", "bool", True, False)}
     own = [{"used": (digest, "float", True, False), "step": ("a", "int", True, False)} for digest in "ab"]

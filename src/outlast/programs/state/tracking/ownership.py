@@ -53,6 +53,13 @@ class ClockReadings:
         self.is_starting = True
         """Whether the process is in its first steps. Later, a growing sum could pass for a monotonic reading."""
 
+    def clock_before_loop(self, value: float) -> str:
+        """Return the clock from which the script may have read a value before its loop, or ""."""
+        for clock, is_precise in (("wall", not value.is_integer()), ("monotonic", _has_nanoseconds(value))):
+            if is_precise and self._began[clock] - _MAX_SETUP_S <= value <= CLOCKS[clock]():
+                return clock
+        return ""
+
     def describe(self, name: str, value: Any, initial: Any = None) -> list[Any] | None:
         """Return a reading's clock, and for a deadline, its seconds after the loop began. None for other values."""
         value = value.timestamp() if type(value) is datetime and 2000 < value.year < 3000 else value

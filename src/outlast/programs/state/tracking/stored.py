@@ -36,6 +36,7 @@ class TrackedState:
         main_names: The names that are known to belong to the main process, and that a new leader needs.
         hidden_names: See `MainValues.hidden`.
         withheld_names: The values of the stateful objects that are stored without a secret that training has obtained.
+        start_times: The result of `StartTimes.export`.
     """
 
     records: Sequence[Record] = ()
@@ -47,6 +48,7 @@ class TrackedState:
     main_names: Sequence[str] = ()
     hidden_names: Sequence[str] = ()
     withheld_names: Sequence[str] = ()
+    start_times: Mapping[str, Sequence[float]] = field(default_factory=dict)
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`. The records' text is a tensor too, because it may be long."""

@@ -42,6 +42,7 @@ from outlast.programs.state.tracking.ownership import DIFFERS, Comparison, is_ch
 from outlast.programs.state.tracking.program import TrackedProgram
 from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record
 from outlast.programs.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_exhausted, is_same
+from outlast.programs.state.tracking.start_times import StartTimes
 from outlast.programs.state.tracking.stored import TrackedState
 from outlast.utils.messages.startup_notices import SEE_STATE, NoticeCode, StartupNotice
 
@@ -125,6 +126,7 @@ class StateTracker:
         self._epoch_starts = dict[str, Sequence[Record]]()
         self._guards = dict[str, str]()
         self._hook_flags = HookFlags(self.program)
+        self._start_times = StartTimes(self.program)
         self._library_internals = set[str]()
         self._unrestored = list[Record]()
         self._reported = set[tuple[str, str]]()
@@ -148,6 +150,7 @@ class StateTracker:
         with self.early.undone():
             self.program.begin(self.derived)
             self.main.begin()
+        self._start_times = StartTimes(self.program)
         early_names = self.early.names_in(self.program.initial)
         self.recreated |= early_names
         self.main.lacks_trial = early_names if self.early.has_other_main else ()
@@ -161,6 +164,7 @@ class StateTracker:
         """Release the program's objects."""
         self.derived.stop()
         self.program.release()
+        self._start_times = StartTimes(self.program)
         self.main.close()
         self.early = EarlyChanges()
         self._committed = self.loaded = None
@@ -328,6 +332,7 @@ class StateTracker:
             main_names=self.main.names(),
             hidden_names=sorted(self.main.hidden),
             withheld_names=sorted(map(display_name, self._objects.references.withheld)),
+            start_times=self._start_times.export(),
         )
 
     def report_saved(self) -> None:
@@ -538,6 +543,7 @@ class StateTracker:
         flags = [flag for flag, guarded in state.guards.items() if guarded not in made]
         records = [record for record in state.records if record.name not in flags and program.is_tracked(record.name)]
         self._unrestored = [record for record in program.apply(records, state.roots) if not record.is_optional]
+        self._start_times.restore(state.start_times, changed={record.name for record in state.records})
         self.report(withheld := _withheld_names(state), _WITHHELD)
         self.report(sorted(program.lacking_secrets.difference(withheld)), _LACKING_SECRET)
         if self._objects.trained_names & self._objects.initially_frozen:  # the first process didn't follow those
