@@ -22,7 +22,6 @@ from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import Settings, with_values
 from outlast.config.sources.precedence import Origin
 from outlast.launch.rank.unmodified.plain_loop import reject
-from outlast.launch.replicas import start_requests
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.loops.discovery import LoopFinder
 from outlast.programs.loops.instrumentation import instrumenting
@@ -114,7 +113,7 @@ class Script:
             config = with_values(Settings(), values)
             origins = dict.fromkeys(values, Origin.FLAG)
             launch_context.plan = RankPlan(config, uuid.uuid4().hex[:8], origins=origins, launched_at=launched_at)
-            start_requests.request_start = lambda _: os._exit(_STARTS_AGAIN)
+            launch_context.start_again = lambda: os._exit(_STARTS_AGAIN)
             stack.enter_context((loaders := LoaderPositions()).installed())
             stack.enter_context(instrumenting([self.nest], LoopRuntime([self.nest], loaders), reject))
 

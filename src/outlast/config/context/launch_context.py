@@ -63,6 +63,8 @@ class LaunchContext:
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
     on_early_failure: Callable[[Exception], None] = lambda error: None
     """Called with the error that has ended a launched program before any training. It may not return."""
+    start_again: Callable[[], None] = lambda: None
+    """Has the launcher start a script with its own loops again, which isn't counted as a failure. It doesn't return."""
     on_several_devices: Callable[[int, bool], None] = lambda count, takes_all_gpus: None
     """Called with the number of devices of a trainer that has several, and with whether it has just taken all visible
     GPUs. It may not return."""

@@ -73,7 +73,7 @@ def _without_rounding(leaf: Any) -> Any:
             values = leaf if leaf.layout == torch.strided else leaf.to_sparse_coo().coalesce().values()
             return [[*leaf.shape], coarse_sample(values.real)]
         case np.ndarray() | np.generic() if leaf.dtype.kind in "fc":
-            return _without_rounding(torch.tensor(leaf.real.astype(np.float64)))
+            return _without_rounding(torch.tensor(leaf.real.astype(np.float64), device="cpu"))
         case float():
             return f"{leaf:.3g}"
         case str():

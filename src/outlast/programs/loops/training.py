@@ -155,6 +155,7 @@ class ScriptTraining:
         stack.enter_context(self._structure.watch())
         stack.callback(self._tracker.close)
         self._tracker.begin()
+        self._tracker.program.omits_dead_variables = True
         side_effects = SideEffects(self._tracker)
         side_effects.watch_signals()
         stack.push(side_effects.cleanup)

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from typing import Any, NoReturn
+from typing import Any
 
 import xxhash
 
@@ -24,7 +24,6 @@ from outlast.core.events import kinds
 from outlast.core.gradients.numerics.host_description import describe_platform
 from outlast.core.run_dir.checkpoint_files import MAX_NEXT_LOSSES_BYTES, NEXT_LOSSES, checkpoint_steps
 from outlast.errors import UserError
-from outlast.launch.replicas import start_requests
 from outlast.programs.api.resume.resume_verification import COMPUTATION, DATA
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.loops.step_record import (
@@ -241,7 +240,8 @@ class StepVerifier:
             self._engine.reproducibility.note_nondeterminism(reason, warns=True)
         return with_effects(varying)
 
-    def _resume_again(self) -> NoReturn:
+    def _resume_again(self) -> None:
+        """Store this process's steps for the next one, and have the launcher end it."""
         engine = self._engine
         check = self._check
         if engine.ranks.rank == 0:
@@ -253,7 +253,7 @@ class StepVerifier:
             "reproducible"
         )
         engine.ranks.all(None)  # the launcher ends all ranks at the first request
-        start_requests.request_start({})
+        launch_context.start_again()
 
     def _rejection(self, quantity: Quantity, text: str, recorded: RecordedStep, advice: str) -> UserError:
         engine = self._engine

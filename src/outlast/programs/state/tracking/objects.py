@@ -108,6 +108,7 @@ class Scope:
         tracks_loggers: Whether to inspect Fabric's loggers. With peers, only the leader would have their rows, so that
             its loss would roll the run back.
         initial_modules: The names of the Python modules that were imported when the loop began.
+        omitted_variables: The variables that aren't inspected for now, by the `__name__` among them.
     """
 
     skipped: Mapping[int, Any] = dataclasses.field(default_factory=dict)
@@ -120,6 +121,7 @@ class Scope:
     tracks_modes: bool = False
     tracks_loggers: bool = False
     initial_modules: Collection[str] = dataclasses.field(default_factory=lambda: sys.modules)
+    omitted_variables: Mapping[str, Collection[str]] = dataclasses.field(default_factory=dict)
 
     def skip(self, objects: Iterable[Any]) -> None:
         """Stop at these objects."""
@@ -189,8 +191,13 @@ class Scope:
         if kind is Kind.DICT:
             base: Any = next(base for base in (OrderedDict, *DICTS) if issubclass(cls, base))
             return dict(base.items(value))
-        if kind is Kind.VARIABLES or issubclass(cls, type):
-            return _variables(value, is_class=kind is Kind.OBJECT)
+        if kind is Kind.VARIABLES:
+            variables = _variables(value, is_class=False)
+            for name in self.omitted_variables.get(value.get("__name__"), ()):
+                variables.pop(name, None)
+            return variables
+        if issubclass(cls, type):
+            return _variables(value, is_class=True)
         if (memory := c_memory(value)) is not None:
             return {"value": bytes(memory)}
         if issubclass(cls, Wrapper):

@@ -20,8 +20,9 @@ from outlast.programs.state.optimizer_state import optimizers_in
 from outlast.programs.state.stateful_objects import StatefulObjects
 from outlast.programs.state.structure_changes import StructureChanges
 from outlast.programs.state.tensor_inventory import buffers, submodules
+from outlast.programs.state.tracking.dead_variables import dead_variables
 from outlast.programs.state.tracking.derived_tensors import DerivedTensors
-from outlast.programs.state.tracking.frames import Frames
+from outlast.programs.state.tracking.frames import Frames, user_frames
 from outlast.programs.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
 from outlast.programs.state.tracking.ownership import ClockReadings, is_listed, prefixes
 from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record, RecordReader, RecordWriter, secret_members
@@ -54,6 +55,8 @@ class TrackedProgram:
             compare. Such a tensor may be right only in the main process; see `uncompared_changes`.
         main_names: Returns the names that are known to belong to the main process.
         step: The last step that this process has committed, or 0.
+        omits_dead_variables: Whether to ignore large values that the script will overwrite before it reads them. That
+            needs a resume which continues at the place where the state was read. Set it after `begin`.
     """
 
     def __init__(self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]]) -> None:
@@ -82,6 +85,7 @@ class TrackedProgram:
         self.ignored = dict[str, str]()
         self.main_names: Callable[[], Collection[str]] = tuple
         self.step = 0
+        self.omits_dead_variables = False
         self.lacking_secrets = set[str]()
         self._listed = set[str]()
         self.release()
@@ -163,8 +167,18 @@ class TrackedProgram:
 
     def read_frames(self) -> None:
         """Bring `frames` up to date, unless the user has excluded everything."""
-        if "*" not in self.untracked:
-            self.frames.read(self.ignored)
+        if "*" in self.untracked:
+            return
+        self.frames.read(self.ignored)
+        if self.omits_dead_variables:
+            self.scope.omitted_variables = dict(map(self._new_dead_variables, user_frames(self.scope)))
+
+    def _new_dead_variables(self, frame: types.FrameType) -> tuple[str, set[str]]:
+        """Return the name of a frame's variables, and those of its `dead_variables` that training has created."""
+        name = next((name for name, each in self.frames.frames.items() if each is frame), None)
+        variables = self.frames.mirrors[name] if name else frame.f_globals
+        initial = self.initial.entries.get(id(variables))
+        return variables["__name__"], dead_variables(frame).difference(initial.contents if initial else ())
 
     def snapshot(self, earlier: Mapping[int, Entry] | None = None, limits: Limits = Limits()) -> Snapshot:  # noqa: B008
         """Return a snapshot of everything that is tracked, using the entries in `earlier` where it has some."""
