@@ -23,6 +23,7 @@ from torch.utils.data import (
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter  # pyright: ignore[reportPrivateUsage]
 
 from outlast.core.gradients.numerics.rng import seed_all
+from outlast.programs.data import worker_start
 from outlast.programs.data.indexed_loader import batches
 from tests.unit.programs.data.test_indexed_loader import Noisy, Shifted, as_lists
 
@@ -65,7 +66,8 @@ def is_forked(_: Any) -> bool:
     return parent.pid == os.getppid()
 
 
-def test_a_worker_has_the_default_start_method_unless_it_cannot_be_pickled() -> None:
+def test_a_worker_has_the_default_start_method_unless_it_cannot_be_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker_start, "_has_main_guard", lambda: True)  # a worker of xdist has no script
     loader = DataLoader(range(2), num_workers=1, collate_fn=is_forked)
     assert batches(loader)[0] is next(iter(loader))
     assert batches(range(2), num_workers=1, collate_fn=lambda samples: is_forked(samples))[0]
