@@ -1,6 +1,6 @@
 """The record of a step of a script with its own loops, and the rules by which two attempts at a step are compared.
 
-This module touches no tensor, clock or file. `step_observer.py` makes the records, and `verification.py` keeps them.
+This module touches no tensor, clock or file. `step_recorder.py` makes the records, and `verification.py` keeps them.
 """
 
 import math
@@ -17,6 +17,9 @@ UPDATE_TOLERANCE = 0.25
 but losing an optimizer's state changes more."""
 VARIATION_FACTOR = 100
 """A quantity that varies between two equal resumes may differ from its record by this many times as much."""
+
+_FLOAT32_EPSILON = 2.0**-23
+_BFLOAT16_EPSILON = 2.0**-7
 
 
 @dataclass
@@ -76,7 +79,9 @@ def with_effects(causes: Collection[Quantity]) -> set[Quantity]:
     """Return some quantities together with those that are computed from them."""
     if not causes:
         return set()
-    return {*causes, Quantity.UPDATE} if {*causes} == {Quantity.UPDATE} else {*causes, Quantity.LOSS, Quantity.UPDATE}
+    if {*causes} == {Quantity.UPDATE}:
+        return {Quantity.UPDATE}
+    return {*causes, Quantity.LOSS, Quantity.UPDATE}
 
 
 def has_results(recorded: Attempt) -> bool:
@@ -94,16 +99,23 @@ def is_bitwise_equal(recorded: Attempt, found: Attempt) -> bool:
     )
 
 
-def compare(recorded: Attempt, found: Attempt) -> dict[Quantity, Difference]:
-    """Return the largest difference in each quantity that has one, with causes before their effects."""
+def compare(recorded: Attempt, found: Attempt, has_equal_weights: bool = True) -> dict[Quantity, Difference]:
+    """Return the largest difference in each quantity that has one, with causes before their effects.
+
+    Unless both attempts have begun with equal weights, the losses get the tolerance of the lowest usual precision.
+    """
     pairs = [*zip(recorded, found, strict=True)]
     epsilon = max(each.epsilon for each in (*recorded, *found))
+    if not has_equal_weights:
+        epsilon = max(epsilon, _BFLOAT16_EPSILON)
     differences = {quantity: list[Difference]() for quantity in Quantity}
     for old, new in pairs:
         if old.num_items == new.num_items and any(a != b for a, b in zip(old.data, new.data, strict=False)):
             differences[Quantity.DATA].append(Difference(math.inf, False, "the batch differs"))
         is_whole = bool(old.weights)
-        differences[Quantity.RATE] += _compare_numbers("learning rate", old.rates, new.rates, is_whole, epsilon)
+        differences[Quantity.RATE] += _compare_numbers(
+            "learning rate", old.rates, new.rates, is_whole, _FLOAT32_EPSILON
+        )
         old_losses, new_losses = ([*map(float, each.losses)] for each in (old, new))
         differences[Quantity.LOSS] += _compare_numbers("loss", old_losses, new_losses, is_whole, epsilon)
         differences[Quantity.UPDATE] += _compare_updates(old.update, new.update)

@@ -10,7 +10,7 @@ from outlast.core.checkpoint.state_dict import fast_digest
 from outlast.core.gradients.numerics.microbatch_summary import graph_epsilon, lowest_epsilon
 from outlast.core.parallel import Ranks
 from outlast.core.parallel.shards import local
-from outlast.programs.data.batch_contents import hash_without_rounding, tensors_in
+from outlast.programs.data.batch_contents import hash_without_rounding
 from outlast.programs.loops.module_calls import ignore_module_calls, report_module_calls
 from outlast.programs.loops.step_record import StepRecord
 from outlast.programs.state.stateful_objects import StatefulObjects
@@ -98,8 +98,18 @@ class StepRecorder:
         if self._has_inputs or id(module) not in self._modules:
             return
         self._has_inputs = True
-        self.note_batch([*filter(_is_readable, tensors_in(arguments))])
+        self.note_batch([*filter(_is_readable, _tensors_among(arguments))])
         self._has_called_model = True
+
+
+def _tensors_among(value: Any, depth: int = 3) -> list[Tensor]:
+    """Return the tensors in a call's arguments. Any other object than a container may lead to the whole program."""
+    if isinstance(value, Tensor):
+        return [value]
+    if not (depth and isinstance(value, list | tuple | dict)):
+        return []
+    items = [value[key] for key in sorted(value, key=str)] if isinstance(value, dict) else value
+    return [tensor for item in items for tensor in _tensors_among(item, depth - 1)]
 
 
 def _is_readable(tensor: Tensor) -> bool:

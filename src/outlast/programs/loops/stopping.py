@@ -93,7 +93,7 @@ class StepsAfterStop:
         self._has_ended.set()
         if self._session.engine.stop.is_hurried:
             raise KeyboardInterrupt
-        self._thread.join()  # each of its waits ends with the grace period
+        self._thread.join()  # it waits for the store until the grace period ends, and for a rank until its timeout
         raise self._error
 
     def _before_work(self, module: nn.Module | None) -> None:
@@ -116,7 +116,7 @@ class StepsAfterStop:
         else:
             self._has_ended.wait(max(0.0, ends_at - time.monotonic()))
             self._is_time_up = True
-            with suppress(RuntimeError, UserError):  # another rank or the store has failed, but the checkpoint is safe
+            with suppress(Exception):  # if another rank or the store fails now, the checkpoint is safe
                 self._verifier.on_steps_after_stop(self._records_so_far())
                 self._session.store_last_step()  # which now uploads the records
         self._is_time_up = True

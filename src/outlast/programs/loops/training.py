@@ -278,8 +278,11 @@ class ScriptTraining:
         engine = self._engine
         verifier = self._verifier
         self._session.store_last_step(uploads=False)
+        files = engine.launcher.files
+        has_lasting_effects = bool(files and files.has_unordered_files(engine.step))
         # While a check is under way, the earlier process's steps are the ones that count.
-        if not verifier.needs_record or verifier.is_checking or engine.ranks.any(engine.stop.must_abandon_step()):
+        wants_steps = verifier.needs_record and not verifier.is_checking
+        if not wants_steps or engine.ranks.any(has_lasting_effects or engine.stop.must_abandon_step()):
             self._session.store_last_step()
             raise Ended(EXIT_STOPPED)
         trained = self._objects.trained_parameters().values()

@@ -53,7 +53,7 @@ class RecordedStep:
     Attributes:
         ranks: The record of each rank.
         platform: A hash of the hardware, the number of threads and the libraries' versions.
-        num_workers: The largest number of workers that a loader had, if that is known.
+        num_workers: The number of workers of the loader that was read last, if that is known.
         allow_change: The launch's setting of that name.
     """
 
@@ -136,7 +136,7 @@ class StepVerifier:
         """Look up the steps that have followed a checkpoint, and begin to record them again."""
         engine = self._engine
         stored = engine.ranks.first(self._read().get(checkpoint_id, {}))
-        is_second_resume = launch_context.plan.is_during_launch(stored.get("resumed_at", 0.0))
+        is_second_resume = engine.ranks.first(_has_earlier_resume(stored))
         expected = [*map(RecordedStep.from_json, stored.get("records", ()))]
         other_resume = [*map(RecordedStep.from_json, stored["resumed"])] if is_second_resume else []
         self._check = _Check(checkpoint_id, engine.step, expected if self._is_enabled else [], other_resume)
@@ -167,7 +167,7 @@ class StepVerifier:
 
     def _gather(self, record: StepRecord) -> RecordedStep:
         engine = self._engine
-        by_rank = engine.ranks.all([asdict(record), self._loaders.max_workers()])
+        by_rank = engine.ranks.all([asdict(record), self._loaders.num_workers])
         return RecordedStep(
             ranks=[StepRecord(**values) for values, _ in by_rank],
             platform=self._platform,
@@ -185,7 +185,7 @@ class StepVerifier:
             if check.is_bitwise:
                 self._report_match(recorded)
             return
-        differences = compare(recorded.ranks, found.ranks)
+        differences = compare(recorded.ranks, found.ranks, has_equal_weights=check.is_bitwise)
         if not (differences or has_results(recorded.ranks)):
             return
         large = {quantity: each for quantity, each in differences.items() if not each.is_rounding}
@@ -208,7 +208,7 @@ class StepVerifier:
         if check.excused:  # the weights differ already
             causes.add(Quantity.LOSS)
         has_other_workers = recorded.num_workers not in (None, found.num_workers)
-        if DATA in allowed or has_other_workers or self._engine.ranks.any(self._loaders.has_unordered_workers()):
+        if DATA in allowed or has_other_workers or self._engine.ranks.any(self._loaders.has_unordered_workers):
             causes.add(Quantity.DATA)
         if recorded.platform != found.platform:
             causes.add(Quantity.LOSS)
@@ -234,6 +234,7 @@ class StepVerifier:
         index = len(check.found) - 1
         if index >= len(check.other_resume):
             self._resume_again()
+            return set()
         varying = varying_quantities(differences, check.other_resume[index].ranks, check.found[index].ranks)
         if causes := [each.name.lower() for each in Quantity if each in varying]:
             reason = f"the {causes[0]} of step {self._engine.step + 1} differs between two equal resumes"
@@ -241,19 +242,22 @@ class StepVerifier:
         return with_effects(varying)
 
     def _resume_again(self) -> None:
-        """Store this process's steps for the next one, and have the launcher end it."""
+        """Store this process's steps, and have the launcher start another. Return if that one wouldn't find them."""
         engine = self._engine
         check = self._check
+        steps = [*map(asdict, check.found)]
         if engine.ranks.rank == 0:
             entries = self._read()
-            entries[check.checkpoint_id] |= {"resumed": [*map(asdict, check.found)], "resumed_at": time.time()}
+            entries.setdefault(check.checkpoint_id, {}).update(resumed=steps, resumed_at=time.time())
             self._store(entries)
-        engine.log(
-            f"step {engine.step + 1} differs from its record, so resuming once more, to see whether the script is "
-            "reproducible"
-        )
-        engine.ranks.all(None)  # the launcher ends all ranks at the first request
-        launch_context.start_again()
+        stored = self._read().get(check.checkpoint_id, {})
+        if engine.ranks.first(_has_earlier_resume(stored) and len(stored["resumed"]) == len(steps)):
+            engine.log(
+                f"step {engine.step + 1} differs from its record, so resuming once more, to see whether the script is "
+                "reproducible"
+            )
+            engine.ranks.all(None)  # the launcher ends all ranks at the first request
+            launch_context.start_again()
 
     def _rejection(self, quantity: Quantity, text: str, recorded: RecordedStep, advice: str) -> UserError:
         engine = self._engine
@@ -267,10 +271,9 @@ class StepVerifier:
     def _report_match(self, recorded: RecordedStep) -> None:
         step = self._engine.step + 1
         expected = self._check.expected
-        if len(self._check.found) == 1:
-            self._report("bitwise", "")
         if expected and has_results(expected[0].ranks):
             return
+        self._report("bitwise", "")
         if all(each.weights for each in recorded.ranks):
             self._engine.log(f"verified the resume: the steps up to {step} have the recorded batches and weights")
         else:
@@ -329,3 +332,8 @@ class StepVerifier:
             entries = bounded_json.load(self._file).items()
             return {key: with_records_by_rank(entry, self._engine.ranks.size) for key, entry in entries}
         return {}
+
+
+def _has_earlier_resume(entry: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint's entry has the steps of a resume in this launch. An earlier one had other code."""
+    return launch_context.plan.is_during_launch(entry.get("resumed_at", 0.0))

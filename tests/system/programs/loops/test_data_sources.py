@@ -79,6 +79,16 @@ SOURCES = {  # the code before the loops, at the top of an epoch, and for a batc
         "pass",
         "(z := next(source))[1][0] + z[0]",
     ),
+    "wrapped variable": (
+        "inner = in_order()\nsource = enumerate(inner)",
+        "pass",
+        "(z := next(source))[1] + (z[0] == 11)",
+    ),
+    "variable in a generator": (
+        "order = iter(range(30))\nsource = (rows[i % 20] for i in order)",
+        "pass",
+        "next(source)",
+    ),
     "rates": ("rates = (0.1 / n for n in itertools.count(1))", "pass", "rows[0] * next(rates)"),
     "file": (
         "file = open('../rows.bin', 'rb')",
@@ -146,3 +156,21 @@ def test_an_iterator_whose_position_does_not_show_is_named_and_its_resume_is_rej
     script = Script(tmp_path, f"{SETUP}{GENERATORS}\n{loop}")
     assert "warning: source has changed, but holds an iterator" in script.run(3, fault_after=6).output
     assert script.run(3).code == EXIT_REFUSED
+
+
+def test_a_generator_keeps_its_order_through_more_draws_than_are_logged(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+def noisy(rows):
+    while True:
+        for i in torch.randperm(len(rows)):
+            yield rows[i] + torch.randn(4)
+source = noisy(torch.randn(200, 4, 4))
+for step in range(380):
+    update(next(source))
+finish(model)
+"""
+    script = Script(tmp_path, text)
+    for fault_after in (350, 20):
+        assert script.run(1000, fault_after=fault_after, stops=True).code == EXIT_STOPPED
+    outcome = script.run(1000)
+    assert outcome.result == script.expected and "warning" not in outcome.output, outcome.output

@@ -81,11 +81,12 @@ def test_several_groups_are_rejected(tmp_path: Path) -> None:
 
 
 STOPPED_WITH_A_LOG = """
-log = open("log", "a", buffering=1)
+from torch.utils.tensorboard import SummaryWriter
+log, writer = open("log", "a", buffering=1), SummaryWriter("board")
 for epoch in range(3):
     for i, x in enumerate(loader):
         update(x * float(os.environ.get("FACTOR", 1)))
-        print(epoch, i, file=log)
+        print(epoch, i, file=log), writer.add_scalar("i", i, 6 * epoch + i)
         fault((epoch, i) == (1, 1), number=signal.SIGTERM)
 finish(model)
 """
@@ -107,3 +108,21 @@ def test_a_resume_after_a_stop_is_checked_on_a_new_disk(tmp_path: Path, monkeypa
     assert (tmp_path / "second" / "result").read_text() == plain_result(tmp_path)
     assert (tmp_path / "second" / "log").read_text() == (tmp_path / "plain" / "log").read_text()
     assert "verified, bitwise as without faults" in outlast("status", "store", cwd=tmp_path).stdout
+
+
+def test_a_script_with_a_database_makes_no_step_after_its_stop(tmp_path: Path) -> None:
+    text = """
+import sqlite3
+database = sqlite3.connect("log.db", autocommit=True)
+database.execute("create table if not exists steps (step integer primary key)")
+for step, x in enumerate(loader):
+    update(x)
+    database.execute("insert into steps values (?)", [step])
+    fault(step == 1, number=signal.SIGTERM)
+finish(model, database.execute("select * from steps").fetchall())
+"""
+    write(tmp_path, text)
+    assert launch(tmp_path)[0] == EXIT_STOPPED
+    code, out = launch(tmp_path)
+    assert code == EXIT_OK and "resumes: continued, but not verified, since step 3" in out, out
+    assert (tmp_path / "host" / "result").read_text() == plain_result(tmp_path)

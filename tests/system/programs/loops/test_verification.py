@@ -130,6 +130,14 @@ def test_an_earlier_launchs_edit_is_no_sign_that_the_script_differs_from_itself(
         assert script.run(8).code == EXIT_REFUSED
 
 
+def test_a_low_precision_does_not_excuse_a_slightly_different_rate(tmp_path: Path) -> None:
+    use = "with torch.autocast('cpu'):\n            update(x)\n"
+    use += "        optimizer.param_groups[0]['lr'] = 1 / (1e4 + count())"
+    script = killed(tmp_path, with_lost_state(use))
+    outcome = script.run(8)
+    assert outcome.code == EXIT_REFUSED and "the learning rate" in outcome.output and not resumes(script)
+
+
 def test_rounding_continues_at_once(tmp_path: Path) -> None:
     script = killed(tmp_path, EPOCHS)
     script.edit(EPOCHS.replace("update(x)\n", "update(x, 1 + 1e-6)\n"))

@@ -305,9 +305,15 @@ class RankFiles:
         ranks.wait_first(write)
 
     def open_logs(self) -> list[Path]:
-        """Return the program's files that this process holds open, except those that keep their newest contents."""
-        history, paths = self._open_files()
-        return [Path(path) for path in paths if path not in history.unordered and Path(path).exists()]
+        """Return the program's files that this process holds open."""
+        _, paths = self._open_files()
+        return [path for path in map(Path, paths) if path.exists()]
+
+    @own_writes()
+    def has_unordered_files(self, step: int) -> bool:
+        """Return whether a step's checkpoint has a file that a resume doesn't roll back, such as a database."""
+        manifest = self._manifests.read(ManifestId(launch_context.training, step))
+        return manifest is None or any(entry.kind is Kind.UNORDERED for entry in manifest.entries.values())
 
     @own_writes()
     def _open_files(self) -> tuple[History, list[str]]:

@@ -31,6 +31,7 @@ from outlast.utils.messages.replay_progress import replaying
 
 MAX_LOGGED_PER_STEP = 64
 """For how many of a generator's items in a step the RNG states are read, which takes tens of microseconds."""
+_MAX_PINNED = 64
 _WRAPPERS = (enumerate, zip, map, filter, itertools.islice, itertools.batched, itertools.starmap)
 """These keep no item from one call of `next` to the following one."""
 _EXHAUSTED = object()
@@ -42,6 +43,8 @@ class _CountedGenerator:
     Attributes:
         count: How often it was resumed, except by another counted generator, whose replay repeats that.
         draws: The log. It may be ahead of `count`, if it is an earlier process's.
+        pinned: The log's entries from the latest steps in which one of its loops has begun, perhaps over a shuffled
+            list. A long log drops entries, but later items depend on these.
         num_logged: How many resumptions were logged in this step.
         is_repeatable: Whether only the training's thread has resumed it, and it hasn't read a `DataLoader`.
     """
@@ -50,18 +53,43 @@ class _CountedGenerator:
         self.generator: Callable[[], Any] = weakref.ref(generator)
         self.count = 0
         self.draws = DrawLog()
+        self.pinned = dict[int, Values]()
         self.num_logged = 0
         self.is_repeatable = True
+        self._count_at_step = 0
+        self._num_remaining = 0
         frame = generator.gi_frame
         named = (frame.f_globals[name] for name in frame.f_code.co_names if name in frame.f_globals)
         self._inputs = LoaderInputs(None, [*frame.f_locals.values()], [*named])
         self._before: Values | None = None
 
+    def begin_step(self) -> None:
+        """Pin the previous step's entries if the generator's loops now have more items left than before it."""
+        loops = (each for each in gc.get_referents(self.generator()) if _has_length(each))
+        num_remaining = sum(map(operator.length_hint, loops))
+        if num_remaining > self._num_remaining:
+            self.pinned |= {n: entry for n, entry in self.draws.entries.items() if n >= self._count_at_step}
+            self.pinned = dict([*self.pinned.items()][-_MAX_PINNED:])
+        self._num_remaining = num_remaining
+        self._count_at_step = self.count
+        self.num_logged = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the log."""
+        return {"draws": vars(self.draws), "pinned": self.pinned}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Adopt a copy of an earlier process's log."""
+        draws = state["draws"]
+        self.draws = DrawLog(**draws | {"entries": dict(draws["entries"]), "last": dict(draws["last"])})
+        self.pinned = dict(state["pinned"])
+        self._count_at_step = self.draws.num_calls
+
     def on_resume(self) -> None:
         """Note that the generator is about to make an item, and give it the RNG states that it first had."""
         self.count += 1
         if self.count <= self.draws.num_calls:
-            self._inputs.assign(self.draws.entries.get(self.count - 1, {}))
+            self._inputs.assign(self.draws.entries.get(self.count - 1) or self.pinned.get(self.count - 1, {}))
         elif self.num_logged < MAX_LOGGED_PER_STEP:
             self.num_logged += 1
             self._before = self._inputs.read()
@@ -79,12 +107,14 @@ class _WatchedIterator:
     Attributes:
         iterator: Returns the iterator, or None if it was a generator, and is gone.
         generators: Its sources that are generators.
+        precedence: Is larger for an iterator that may read another, and so must be advanced before that one.
     """
 
     def __init__(self, iterator: Any, generators: list[_CountedGenerator], others: list[Any]) -> None:
         is_generator = isinstance(iterator, types.GeneratorType)
         self.iterator: Callable[[], Any] = weakref.ref(iterator) if is_generator else lambda: iterator
         self.generators = generators
+        self.precedence = bool(generators), _depth_of(iterator)
         self._others = [(source, _position_of(source)) for source in others]
 
     @property
@@ -126,7 +156,7 @@ class IteratorPositions:
         """Note that a step begins."""
         self._running = None  # in case it has raised an exception
         for counted in self._counted.values():
-            counted.num_logged = 0
+            counted.begin_step()
 
     def note_loader_read(self) -> None:
         """Note that a `DataLoader` has delivered a batch. A generator that has read it is left to `LoaderPositions`."""
@@ -142,7 +172,7 @@ class IteratorPositions:
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Return the positions."""
         iterators = {
-            path: {"progress": progress, "draws": [vars(counted.draws) for counted in each.generators]}
+            path: {"progress": progress, "logs": [counted.state_dict() for counted in each.generators]}
             for path, each in self._iterators.items()
             if each.iterator() is not None and each.is_restorable and (progress := each.progress())
         }
@@ -160,11 +190,11 @@ class IteratorPositions:
     def finish_replay(self) -> None:
         """Move the iterators to their stored positions. The caller then restores the RNGs and the other values."""
         stored, self._stored = self._stored, {"iterators": {}, "files": {}}
-        for path, each in stored["iterators"].items():
-            if path not in self._iterators:
-                logger.warning(f"warning: {path} didn't exist when training resumed. Create it before the loop")
-            else:
-                _advance(path, self._iterators[path], each["progress"])
+        for path in sorted(stored["iterators"].keys() - self._iterators.keys()):
+            logger.warning(f"warning: {path} didn't exist when training resumed. Create it before the loop")
+        for path, watched in sorted(self._iterators.items(), key=lambda pair: pair[1].precedence, reverse=True):
+            if path in stored["iterators"]:
+                _advance(path, watched, stored["iterators"][path]["progress"])
         for path, position in stored["files"].items():
             if (file := self._files.get(path)) is not None and _read_position(file) is not None:
                 file.seek(position)
@@ -181,8 +211,8 @@ class IteratorPositions:
         if not all(map(self._count_items, generators)):
             return None
         counted = [self._counted[id(each.gi_frame)] for each in generators]
-        for each, draws in zip(counted, self._stored["iterators"].get(path, {}).get("draws", ()), strict=False):
-            each.draws = DrawLog(**draws | {"entries": dict(draws["entries"]), "last": dict(draws["last"])})
+        for each, log in zip(counted, self._stored["iterators"].get(path, {}).get("logs", ()), strict=False):
+            each.load_state_dict(log)
         return _WatchedIterator(iterator, counted, [each for each in sources if each not in generators])
 
     def _count_items(self, generator: Any) -> bool:
@@ -229,16 +259,31 @@ def _advance(path: str, watched: _WatchedIterator, progress: int) -> None:
 def _sources_of(iterator: Any) -> list[Any]:
     """Return an iterator's sources, or nothing unless all of its progress can be measured."""
     if type(iterator) in _WRAPPERS:
-        held = (part for each in gc.get_referents(iterator) for part in (each if type(each) is tuple else [each]))
-        sources = [_sources_of(part) for part in held if isinstance(part, Iterator)]
+        sources = [*map(_sources_of, _wrapped_by(iterator))]
         return [*itertools.chain(*sources)] if all(sources) else []
     if isinstance(iterator, types.GeneratorType):
         return [iterator]
     if type(iterator) is itertools.count:
         with suppress(ValueError):  # it counts with other numbers than integers and floats
             return [iterator] if _stride_of(iterator) else []
-    is_builtin = type(iterator).__module__ in ("builtins", "collections")
-    return [iterator] if is_builtin and operator.length_hint(iterator, -1) >= 0 else []
+    return [iterator] if _has_length(iterator) else []
+
+
+def _has_length(value: Any) -> bool:
+    """Return whether a value is a built-in iterator that knows how many items remain."""
+    is_builtin = type(value).__module__ in ("builtins", "collections")
+    return is_builtin and isinstance(value, Iterator) and operator.length_hint(value, -1) >= 0
+
+
+def _wrapped_by(iterator: Any) -> list[Any]:
+    """Return the iterators that one of `_WRAPPERS` reads."""
+    referents = gc.get_referents(iterator) if type(iterator) in _WRAPPERS else ()
+    held = (part for each in referents for part in (each if type(each) is tuple else [each]))
+    return [part for part in held if isinstance(part, Iterator)]
+
+
+def _depth_of(iterator: Any) -> int:
+    return 1 + max(map(_depth_of, _wrapped_by(iterator)), default=0)
 
 
 def _position_of(source: Any) -> float:

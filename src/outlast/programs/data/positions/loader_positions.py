@@ -58,6 +58,10 @@ class LoaderPositions:
         self.stand_ins = dict[str, Any]()
         self.on_batch: Callable[[Any], None] = lambda _: None
         """Called with each batch that a loader delivers, except in a replay."""
+        self.num_workers = 0
+        """The number of workers of the loader that was read last."""
+        self.has_unordered_workers = False
+        """Whether that loader delivers its batches in the order in which those finish them."""
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -111,14 +115,6 @@ class LoaderPositions:
         """Return whether a value is an iterator whose position is part of this state."""
         frame = getattr(value, "gi_frame", None) if isinstance(value, Iterator) else None
         return isinstance(value, ObservedIterator) or (frame is not None and MARKER in frame.f_locals)
-
-    def max_workers(self) -> int:
-        """Return the largest number of workers that a loader has."""
-        return max((loader.num_workers for loader in [*self._sources]), default=0)
-
-    def has_unordered_workers(self) -> bool:
-        """Return whether a loader delivers its batches in the order in which its workers finish them."""
-        return any(loader.num_workers > 1 and not loader.in_order for loader in [*self._sources])
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Return the positions, and warn of those that a restart can't restore."""
@@ -201,6 +197,9 @@ class LoaderPositions:
             for reader in iterator.readers:
                 reader.num_reads += 1
             return 0
+        if (loader := iterator.source.loader()) is not None:
+            self.num_workers = loader.num_workers
+            self.has_unordered_workers = loader.num_workers > 1 and not loader.in_order
         if threading.get_ident() != self._thread:
             self._problems[iterator.record.description, f"is read ahead by another thread, {_INEXACT}"] = None
             self._unstored.add(iterator.record)
