@@ -167,11 +167,10 @@ class StepVerifier:
 
     def _gather(self, record: StepRecord) -> RecordedStep:
         engine = self._engine
-        by_rank = engine.ranks.all([asdict(record), self._loaders.num_workers])
         return RecordedStep(
-            ranks=[StepRecord(**values) for values, _ in by_rank],
+            ranks=[StepRecord(**values) for values in engine.ranks.all(asdict(record))],
             platform=self._platform,
-            num_workers=max(num_workers for _, num_workers in by_rank),
+            num_workers=max(engine.ranks.all(self._loaders.num_workers)),
             allow_change=[*engine.config.checkpoint.allow_change],
         )
 

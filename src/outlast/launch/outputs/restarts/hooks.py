@@ -311,9 +311,15 @@ class RankFiles:
 
     @own_writes()
     def has_unordered_files(self, step: int) -> bool:
-        """Return whether a step's checkpoint has a file that a resume doesn't roll back, such as a database."""
+        """Return whether the program has a file that a resume from a step doesn't roll back, such as a database."""
         manifest = self._manifests.read(ManifestId(launch_context.training, step))
-        return manifest is None or any(entry.kind is Kind.UNORDERED for entry in manifest.entries.values())
+        if manifest is None or any(entry.kind is Kind.UNORDERED for entry in manifest.entries.values()):
+            return True
+        # Only a run with a store searches for the files that native code has written.
+        journal = self._journal
+        unobserved = files_open_for_writing() - {path.resolve() for path in self.open_logs()}
+        nearby = (path for path in unobserved if path.is_relative_to(journal.cwd) and path.is_file())
+        return any(not path.is_relative_to(journal.run_dir) for path in nearby)
 
     @own_writes()
     def _open_files(self) -> tuple[History, list[str]]:
