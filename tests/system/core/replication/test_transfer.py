@@ -48,7 +48,8 @@ def test_a_donor_that_dies_midway_leaves_nothing_behind(is_encrypted: bool, monk
         for cut_after in (0, 10, 300, 2000, size // 2, size - 1):
             with relay(port_of(server), cut_after) as port, pytest.raises(TransferError):
                 fetch_from(peer_at(port, "a"))
-        with relay(port_of(server), size // 2, hang=True) as port, pytest.raises(TransferError, match="timed out"):
+        # Of the parallel connections, one may be waiting for data, and another for the end of its handshake.
+        with relay(port_of(server), size // 2, hang=True) as port, pytest.raises(TransferError, match="TimeoutError"):
             fetch_from(peer_at(port, "a"), io_s=0.5)
         with relay(port_of(server), size // 2) as port:
             fetched = fetch_from(peer_at(port, "a"), other)
