@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 from cases import by_check
-from file_scripts.contents import differences, expected_download, read_directory, regular_files
-from file_scripts.generator import generate
+from file_scripts.contents import LINK, Contents, differences, expected_download, read_directory, regular_files
+from file_scripts.generator import FileScript, generate
 from file_scripts.launches import RUN_DIR, FaultyRun, PlainRun, draw_schedule, run_plainly
 from forked import outlast
 
@@ -45,6 +45,18 @@ def check_download(store: Path, directory: Path, plain: PlainRun) -> list[str]:
     return problems
 
 
+def without_links_to_caches(contents: Contents, script: FileScript, plain: PlainRun) -> Contents:
+    """Return a directory's contents without the links that a cache in a numbered directory causes.
+
+    A file from before training that the script reads is a cache, and stays in place. A restart therefore chooses the
+    next number, which outlast links to the first.
+    """
+    for cache in map(Path, plain.prepared):
+        if cache.match("logs/version_*/*") and f'read(f"{{out}}/{cache.name}")' in script.text:
+            contents = {name: text for name, text in contents.items() if text != f"{LINK}{cache.parent.name}>"}
+    return contents
+
+
 @pytest.mark.parametrize("seed", chosen_seeds())
 def test_faults_change_no_file(tmp_path: Path, seed: int) -> None:
     script = generate(seed)
@@ -57,7 +69,8 @@ def test_faults_change_no_file(tmp_path: Path, seed: int) -> None:
     is_finished = run.finish()
     problems = run.problems
     if is_finished:
-        problems += differences("the directory", read_directory(run.disk, without=RUN_DIR), plain.final)
+        contents = without_links_to_caches(read_directory(run.disk, without=RUN_DIR), script, plain)
+        problems += differences("the directory", contents, plain.final)
     if is_finished and schedule.has_store:
         problems += check_download(run.store, tmp_path / "download", plain)
 

@@ -52,3 +52,33 @@ def test_a_launcher_that_is_killed_while_the_files_are_aside_loses_none(tmp_path
     scenario.interrupt_at(7)
     scenario.interrupt_at("top")
     assert scenario.finish() == scenario.run_plainly()
+
+
+def test_a_row_from_before_training_is_not_repeated_after_a_kill_before_the_first_checkpoint(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, loop(before="append('log.txt', 'header')"))
+    scenario.kill_at(3)
+    assert scenario.finish() == scenario.run_plainly()
+
+
+def test_the_last_checkpoint_has_its_files_if_the_host_is_lost_right_after_training(tmp_path: Path) -> None:
+    script = """
+        import outlast
+
+        log = open("log.txt", "w")
+        with outlast.run("run", model, optimizer, data=[torch.randn(4, 2)] * 6, epochs=1) as run:
+            for epoch in run.epochs():
+                for i, step in epoch.steps():
+                    for x in step:
+                        model(x).square().mean().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    print(i, file=log)
+                os.symlink("log.txt", "latest")
+        at("end")
+        print("done", file=log)
+        log.close()
+    """
+    scenario = Scenario(tmp_path, script, has_store=True)
+    scenario.interrupt_at("end", stored_step=6)
+    scenario.disk = scenario.new_disk()
+    assert scenario.finish() == scenario.run_plainly()

@@ -187,12 +187,7 @@ class RankFiles:
 
     def _read_manifest(self) -> Manifest | None:
         """Return the manifest of the checkpoint that this process has loaded, if it has one."""
-        training, step, is_end = self._start
-        ids = [ManifestId(training, step, is_end=True)]
-        if not is_end and _has_own_loops():  # its last step's first checkpoint is from inside the loop
-            ids = [self._start]
-        elif not is_end:  # a finished run may have been extended
-            ids.append(self._start)
+        ids = _manifest_ids(self._start)
         local = next(filter(None, map(self._manifests.read, ids)), None)
         if local or not self._journal.store:
             return local
@@ -234,8 +229,10 @@ class RankFiles:
             return []
         from outlast.launch.outputs.restarts import stored_versions  # only a run with a store loads its code
 
-        manifest = stored_versions.read_manifest(self._journal, ManifestId(launch_context.training, step, is_end))
-        return stored_versions.unstored_files(self._journal, manifest) if manifest else []
+        for id in _manifest_ids(ManifestId(launch_context.training, step, is_end)):
+            if manifest := stored_versions.read_manifest(self._journal, id):
+                return stored_versions.unstored_files(self._journal, manifest)
+        return []
 
     # Checkpoints -----------------------------------------------------------------------------------
 
@@ -268,8 +265,7 @@ class RankFiles:
         """Write the manifest of a checkpoint. Only an unchanged loop has left its training by the last one."""
         if step > self._start.step:  # a stop may write its checkpoint before the commit is announced
             self.on_commit()
-        if _has_own_loops() or not is_finished:
-            self._record(ranks, ManifestId(launch_context.training, step, is_finished))
+        self._record(ranks, ManifestId(launch_context.training, step, is_end=is_finished and _has_own_loops()))
 
     def on_leaving_training(self, ranks: "Ranks", step: int) -> None:
         """Record the files with which the program has left a training, or give it those that it then had."""
@@ -280,6 +276,9 @@ class RankFiles:
             self.arrive_again(ranks)
         else:
             self._record(ranks, id)
+        with own_writes(), suppress(OSError):
+            if ranks.rank == 0 and self._manifests.read(id):  # so that no version is kept for the earlier one
+                self._manifests.remove(id._replace(is_end=False))
 
     def on_saved(self) -> None:
         """Delete the versions that a new checkpoint has made needless."""
@@ -360,6 +359,15 @@ class RankFiles:
 
 def _has_own_loops() -> bool:
     return bool(launch_context.plan.loops and launch_context.plan.loops.nests)
+
+
+def _manifest_ids(checkpoint: ManifestId) -> list[ManifestId]:
+    """Return the manifests that a checkpoint may have. The first one that exists applies."""
+    if _has_own_loops():  # its last step has a checkpoint from inside the loop, and another from after it
+        return [checkpoint]
+    # The program may not have left its training, or its host may have been lost before it had uploaded that manifest.
+    # Any checkpoint may once have been the last, because a finished run can be extended.
+    return [checkpoint._replace(is_end=True), checkpoint._replace(is_end=False)]
 
 
 def _is_at_end(descriptor: int) -> bool:

@@ -24,7 +24,7 @@ from outlast.launch.outputs.records import Write
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.programs.records.script_start import first_value
 from outlast.utils.background import run_briefly
-from outlast.utils.files.own_writes import own_writes
+from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.rank_env import RankEnv
 from outlast.utils.user_sources import is_installed
@@ -160,6 +160,8 @@ class OutputDirs:
                 self._marker(directory).touch()
         try:
             self._mkdir(path, mode)
+            if is_own_write():
+                return None
             calls = [(frame.f_code.co_name, line) for frame, line in traceback.walk_stack(caller)]
             call = xxhash.xxh3_64_hexdigest(repr([calls, len(directory.parts)]).encode())
             self._created.setdefault(call, []).append(directory.absolute())
