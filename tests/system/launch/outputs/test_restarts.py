@@ -54,8 +54,14 @@ def test_a_launcher_that_is_killed_while_the_files_are_aside_loses_none(tmp_path
     assert scenario.finish() == scenario.run_plainly()
 
 
-def test_a_row_from_before_training_is_not_repeated_after_a_kill_before_the_first_checkpoint(tmp_path: Path) -> None:
-    scenario = Scenario(tmp_path, loop(before="append('log.txt', 'header')"))
+def test_rows_from_before_training_are_there_once_after_a_kill_before_the_first_checkpoint(tmp_path: Path) -> None:
+    before = """
+        append("log.txt", "header")
+        if not os.path.exists("cache.txt"):
+            append("written_with_the_cache.txt", "row")
+            Path("cache.txt").write_text("cache")
+    """
+    scenario = Scenario(tmp_path, loop(before))
     scenario.kill_at(3)
     assert scenario.finish() == scenario.run_plainly()
 

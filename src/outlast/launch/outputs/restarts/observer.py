@@ -17,7 +17,9 @@ from outlast.launch.outputs.journal import Journal, note
 from outlast.launch.outputs.names import Namer, parent_of, root_of
 from outlast.launch.outputs.records import FileVersion, Finding, Rename, Role, version_of
 from outlast.launch.outputs.restarts.manifest import manifests_of
+from outlast.launch.outputs.restarts.ownership import RunFiles
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, Area, FileStorage, is_directory
+from outlast.utils.files.file_lock import file_lock
 from outlast.utils.files.open_files import files_open_for_writing
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.processes.rank_env import RankEnv
@@ -28,6 +30,8 @@ MAX_CACHES = 1000
 """The number of caches that it records, which is that of the prepared files in a journal."""
 CHECK_INTERVAL_S = 0.5
 """The shortest interval at which it looks whether the program has closed its logs."""
+LOG_TURN_S = 10.0
+"""How long it waits for another process that is putting a log aside."""
 
 
 class FileObserver:
@@ -126,6 +130,8 @@ class FileObserver:
 
     def on_append(self, path: str) -> None:
         """Note that the program is about to append to a file. If that has changed since it was closed, it is shared."""
+        if not launch_context.has_begun and self.storage.is_returning:
+            self._hide_earlier_log(path)
         self._writers.pop(path, None)  # a resume cuts a log back, whichever thread has created it
         if closed := self._closed.pop(path, None):
             note(Finding(path, "closed", None))
@@ -135,6 +141,25 @@ class FileObserver:
             self._appended.add(path)
         else:  # that may append at any moment
             self._appended_by_threads.add(path)
+
+    def _hide_earlier_log(self, path: str) -> None:
+        """Put aside what an earlier start has logged before training, because this one is about to log it again.
+
+        The launcher leaves such a file in place, since a start that finds its caches may skip the code that writes it.
+        """
+        journal = self._journal
+
+        def is_from_earlier_start() -> bool:
+            return os.lstat(path).st_ctime_ns < self.storage.start_marker.stat().st_mtime_ns
+
+        with suppress(OSError):  # it doesn't exist, or can't be renamed
+            if not (is_from_earlier_start() and self._is_owned(path)) or is_loader_worker():
+                return
+            files = RunFiles.of(journal, journal.read())
+            name = Namer(journal).name_of(path)
+            with file_lock(journal.lock_file("logs"), LOG_TURN_S):  # another rank may begin the same log
+                if name in files.prepared and name not in files.caches and is_from_earlier_start():
+                    self.storage.move(Path(path), "aside", name)
 
     def on_commit(self) -> None:
         """Record the logs that the program has closed. With several ranks, any of them may write the next row."""

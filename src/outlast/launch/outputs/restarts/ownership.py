@@ -114,8 +114,7 @@ def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list
     """Return the files and directories that a start must not see. None of them lies in another.
 
     Those are the results, and each directory that the program has created and that holds nothing else, apart from
-    prepared files that are cheap to write again. Such a file is hidden by itself if it is a log, which would otherwise
-    get its first rows twice. With `hides_caches`, they are everything that the program has created.
+    prepared files that are cheap to write again. With `hides_caches`, they are everything that the program has created.
     """
     hidden_dirs = set[str]()
     above_others = {above for name in files.shared for above in upwards(name)} | files.others_dirs
@@ -143,11 +142,8 @@ def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list
             continue
         if hides_caches or (may_hide(name, path) and not is_large_cache(name, path)):
             hidden_dirs.add(name)
-    loose = set[str]()
-    for name in files.results | (files.prepared if hides_caches else files.prepared & files.logs):
-        path = path_of(journal, name)
-        if hidden_dirs.isdisjoint(upwards(name)) and is_file(path) and (hides_caches or may_hide(name, path)):
-            loose.add(name)
+    loose = (files.results | files.prepared) if hides_caches else files.results
+    loose = {name for name in loose if hidden_dirs.isdisjoint(upwards(name)) and is_file(path_of(journal, name))}
     return sorted(hidden_dirs | loose)
 
 
