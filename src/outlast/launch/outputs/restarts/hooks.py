@@ -276,7 +276,7 @@ class RankFiles:
             self.arrive_again(ranks)
         else:
             self._record(ranks, id)
-        # Then no version is kept for the last checkpoint's own manifest. A store has only that one until a later upload.
+        # No version need be kept for the last checkpoint's own manifest now, unless a store has only that one.
         with own_writes(), suppress(OSError):
             if ranks.rank == 0 and not self._journal.store and self._manifests.read(id):
                 self._manifests.remove(id._replace(is_end=False))
