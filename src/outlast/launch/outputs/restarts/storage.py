@@ -41,7 +41,7 @@ class FileStorage:
 
     Attributes:
         aside: That area's directory in the run directory.
-        start_marker: A file whose modification time is that at which the current start has begun.
+        start_marker: While `is_returning`, a file whose modification time is that at which the start has begun.
         arrival_marker: A file with the number of the training at which the current start has arrived, if any.
     """
 
@@ -91,6 +91,7 @@ class FileStorage:
 
     def end_return(self) -> None:
         """Make `is_returning` false, and move whatever is still aside to the undone files."""
+        self.start_marker.unlink(missing_ok=True)
         for root in reversed(self._roots()):  # the run directory comes last
             for area in ("arrived", "aside"):
                 with suppress(FileNotFoundError):
