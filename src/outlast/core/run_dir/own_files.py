@@ -116,7 +116,7 @@ _RUN_DIR = _compile(
             r"written/[0-9a-f]+(?:\.\w+)*\.(?:jsonl|lock|requested)",
             r"(?:after_training/)?users/[\w-]*[0-9a-f]{16}\.json",
             r"written/[0-9a-f]+\.prefetched/[0-9a-f]+",
-            r"written/(?:start|arrival|(?:manifests|kept|undone|original|elsewhere)/.+)",
+            r"written/(?:arrival|(?:manifests|kept|undone|original|elsewhere)/.+)",
             r"preparation/\w+\.lock",
             rf"hangs/{_MEMBER}\.\d+\.json",
             rf"machines/(?:{_POOL_FILES})",

@@ -88,3 +88,16 @@ def test_the_last_checkpoint_has_its_files_if_the_host_is_lost_right_after_train
     scenario.interrupt_at("end", stored_step=6)
     scenario.disk = scenario.new_disk()
     assert scenario.finish() == scenario.run_plainly()
+
+
+def test_a_restart_continues_a_file_that_the_code_before_training_has_begun(tmp_path: Path) -> None:
+    before = """
+        for shard in ("first", "second"):
+            if not os.path.exists(f"{shard}.done"):
+                append("labels.txt", 0)
+                Path(f"{shard}.done").touch()
+            at(shard)
+    """
+    scenario = Scenario(tmp_path, loop(before))
+    scenario.interrupt_at("first")
+    assert scenario.finish() == scenario.run_plainly()

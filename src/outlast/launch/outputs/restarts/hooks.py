@@ -155,6 +155,8 @@ class RankFiles:
         training, step, _ = self._start
         if not step and training > 1:  # the code since the previous training has run for good
             return True
+        if not (step or self._has_arrived):
+            self._observer.drop_repeated_rows()
         manifest = self._read_manifest() if step else Manifest()
         later = [self._manifests.read(id) or Manifest() for id in self._manifests.ids() if id.training > training]
         for id in self._manifests.ids():

@@ -17,9 +17,7 @@ from outlast.launch.outputs.journal import Journal, note
 from outlast.launch.outputs.names import Namer, parent_of, root_of
 from outlast.launch.outputs.records import FileVersion, Finding, Rename, Role, version_of
 from outlast.launch.outputs.restarts.manifest import manifests_of
-from outlast.launch.outputs.restarts.ownership import RunFiles
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, Area, FileStorage, is_directory
-from outlast.utils.files.file_lock import file_lock
 from outlast.utils.files.open_files import files_open_for_writing
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.processes.rank_env import RankEnv
@@ -30,8 +28,6 @@ MAX_CACHES = 1000
 """The number of caches that it records, which is that of the prepared files in a journal."""
 CHECK_INTERVAL_S = 0.5
 """The shortest interval at which it looks whether the program has closed its logs."""
-LOG_TURN_S = 10.0
-"""How long it waits for another process that is putting a log aside."""
 
 
 class FileObserver:
@@ -68,6 +64,8 @@ class FileObserver:
         self._appended = set[str]()
         """The logs that the program has opened, and may not have closed yet."""
         self._appended_by_threads = set[str]()
+        self._earlier_bytes = dict[str, int]()
+        """Each log that the code before training appends to -> its size when this process first did so."""
         self._closed = dict[str, FileVersion | None]()
         self._checked_at = -math.inf
         self._writers = dict[str, threading.Thread]()
@@ -130,8 +128,9 @@ class FileObserver:
 
     def on_append(self, path: str) -> None:
         """Note that the program is about to append to a file. If that has changed since it was closed, it is shared."""
-        if not launch_context.has_begun and self.storage.is_returning:
-            self._hide_earlier_log(path)
+        if not launch_context.has_begun and path not in self._earlier_bytes:
+            version = version_of(path)
+            self._earlier_bytes[path] = version.num_bytes if version else 0
         self._writers.pop(path, None)  # a resume cuts a log back, whichever thread has created it
         if closed := self._closed.pop(path, None):
             note(Finding(path, "closed", None))
@@ -142,29 +141,23 @@ class FileObserver:
         else:  # that may append at any moment
             self._appended_by_threads.add(path)
 
-    def _hide_earlier_log(self, path: str) -> None:
-        """Put aside what an earlier start has logged before training, because this one is about to log it again.
+    def drop_repeated_rows(self) -> None:
+        """Cut back the logs to which this start has appended exactly what an earlier one had written before training.
 
-        The launcher leaves such a file in place, since a start that finds its caches may skip the code that writes it.
+        This is for a restart without a checkpoint. Any other rows stay, as the program may be continuing its work.
         """
-        journal = self._journal
-
-        def is_from_earlier_start() -> bool:
-            return os.lstat(path).st_ctime_ns < self.storage.start_marker.stat().st_mtime_ns
-
-        with suppress(OSError):  # it doesn't exist, or can't be renamed
-            if not (is_from_earlier_start() and self._is_owned(path)) or is_loader_worker():
-                return
-            files = RunFiles.of(journal, journal.read())
-            name = Namer(journal).name_of(path)
-            with file_lock(journal.lock_file("logs"), LOG_TURN_S):  # another rank may begin the same log
-                if name in files.prepared and name not in files.caches and is_from_earlier_start():
-                    self.storage.move(Path(path), "aside", name)
+        history = self._journal.read()
+        if not (history.starts and _is_alone()):  # only a start that has reached training has left nothing to continue
+            return
+        for path, num_bytes in self._earlier_bytes.items():
+            if 0 < num_bytes <= SMALL_BYTES and path in history.owned and path not in history.shared:
+                with suppress(OSError), Path(path).open("r+b") as log:
+                    if log.read(num_bytes) == log.read(num_bytes + 1):
+                        log.truncate(num_bytes)
 
     def on_commit(self) -> None:
         """Record the logs that the program has closed. With several ranks, any of them may write the next row."""
-        is_alone = launch_context.num_groups == 1 and RankEnv.from_env().size == 1
-        if not (self._appended and is_alone) or time.monotonic() < self._checked_at + CHECK_INTERVAL_S:
+        if not (self._appended and _is_alone()) or time.monotonic() < self._checked_at + CHECK_INTERVAL_S:
             return
         self._checked_at = time.monotonic()
         paths, self._appended = self._appended, set()
@@ -321,6 +314,11 @@ class FileObserver:
                 if place.samefile(path):
                     place.unlink()
                     shutil.copy2(path, place)
+
+
+def _is_alone() -> bool:
+    """Return whether this process is the run's only rank."""
+    return launch_context.num_groups == 1 and RankEnv.from_env().size == 1
 
 
 def is_loader_worker() -> bool:

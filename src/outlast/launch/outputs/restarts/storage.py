@@ -41,7 +41,6 @@ class FileStorage:
 
     Attributes:
         aside: That area's directory in the run directory.
-        start_marker: While `is_returning`, a file whose modification time is that at which the start has begun.
         arrival_marker: A file with the number of the training at which the current start has arrived, if any.
     """
 
@@ -50,7 +49,6 @@ class FileStorage:
         self._created_dirs = created_dirs
         self._root = Path(location.run_dir, "written")
         self.aside = self._root / "aside"
-        self.start_marker = self._root / "start"
         self.arrival_marker = self._root / "arrival"
 
     @property
@@ -62,7 +60,6 @@ class FileStorage:
         """Make `is_returning` true."""
         self.arrival_marker.unlink(missing_ok=True)
         self.aside.mkdir(parents=True, exist_ok=True)
-        self.start_marker.touch()
 
     def find(self, area: Area, name: str) -> Path | None:
         """Return the file that an area has under a name, if any."""
@@ -91,7 +88,6 @@ class FileStorage:
 
     def end_return(self) -> None:
         """Make `is_returning` false, and move whatever is still aside to the undone files."""
-        self.start_marker.unlink(missing_ok=True)
         for root in reversed(self._roots()):  # the run directory comes last
             for area in ("arrived", "aside"):
                 with suppress(FileNotFoundError):

@@ -221,12 +221,12 @@ def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
 def _record_open(path: str, flags: int) -> None:
     """Note that a file is about to be opened for writing."""
     kind = "log" if flags & os.O_APPEND else "file"
+    exists = os.path.lexists(path)
     if flags & os.O_TRUNC and not flags & os.O_EXCL:
         _note_truncation(path, _copied_kinds.pop(path, kind))
         return
     if kind == "log":
         _observer().on_append(path)
-    exists = os.path.lexists(path)
     if exists and kind == "file" and not flags & os.O_EXCL:
         _observer().before_update(path)
     _note_write(path, kind, replaces=not exists)
