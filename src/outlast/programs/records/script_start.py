@@ -17,7 +17,6 @@ from outlast.errors import ConfigError, StorageError
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.files.exclusive_creation import create_with_directory
-from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import STDERR, logger
 
 HASH_SEED = "PYTHONHASHSEED"
@@ -67,7 +66,6 @@ class ScriptStart:
         return cls(**known)
 
 
-@own_writes()
 def first_value(run_dir: Path, name: str, value: object) -> object:
     """Return the JSON value that the first process stored under a name in a run directory, storing `value` if none has.
 
