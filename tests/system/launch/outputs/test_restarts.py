@@ -91,13 +91,21 @@ def test_the_last_checkpoint_has_its_files_if_the_host_is_lost_right_after_train
 
 
 def test_a_restart_continues_a_file_that_the_code_before_training_has_begun(tmp_path: Path) -> None:
-    before = """
+    # With its own loop, the script would first have a start that finds the loop, and that is undone wholly.
+    script = """
+        import outlast
+
         for shard in ("first", "second"):
             if not os.path.exists(f"{shard}.done"):
                 append("labels.txt", 0)
                 Path(f"{shard}.done").touch()
             at(shard)
+        with outlast.run("run", model, optimizer, data=[torch.randn(4, 2)], epochs=1) as run:
+            for step in run:
+                for x in step:
+                    model(x).square().mean().backward()
+                optimizer.step()
     """
-    scenario = Scenario(tmp_path, loop(before))
+    scenario = Scenario(tmp_path, script)
     scenario.interrupt_at("first")
     assert scenario.finish() == scenario.run_plainly()
