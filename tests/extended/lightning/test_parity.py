@@ -99,16 +99,16 @@ def test_each_trial_of_a_sweep_has_its_own_run(tmp_path: Path, monkeypatch: pyte
     assert len([*tmp_path.glob("_outlast*")]) == 4
 
 
-def test_a_list_that_cannot_be_restored_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_list_that_cannot_be_restored_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     class Keeps(Plain):
         def on_train_batch_end(self, *_: Any) -> None:
-            self.handles = [*getattr(self, "handles", ()), object()]
+            vars(self).setdefault("handles", []).append(object())
 
-    with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+    with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
         fit(Keeps, tmp_path, 1, extra=[Interrupts(2)])
-    assert "warning: module.handles has changed" in capsys.readouterr().out
-    fit(Keeps, tmp_path, 1)
-    assert "warning: module.handles had changed before the restart" in capsys.readouterr().out
+    assert "can't be stored: module.handles" in capsys.readouterr().err
+    fit(Keeps, tmp_path, 1, allow_change=["lost_values"])
+    assert "module.handles couldn't be stored, and starts afresh" in capsys.readouterr().out
 
 
 def test_a_run_with_model_pruning_is_not_resumed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

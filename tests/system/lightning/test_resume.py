@@ -100,9 +100,7 @@ def test_a_finished_run_is_returned_only_for_the_same_loss(tmp_path: Path, capsy
 def test_a_stream_of_the_step_and_late_objects_resume(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
         fit(tmp_path / "resumed", stop=5, callback=LateObjects)
-    out = capsys.readouterr().out
-    assert "LateObjects.metric has changed, but holds an object of type MeanMetric" in out
-    assert "LateObjects.copy has changed" not in out
+    assert "warning" not in capsys.readouterr().out
     assert fit(tmp_path / "resumed", callback=LateObjects) == fit(tmp_path / "undisturbed", callback=LateObjects)
 
 

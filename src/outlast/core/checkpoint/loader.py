@@ -15,6 +15,7 @@ from outlast.core.checkpoint.writer import error_message
 from outlast.core.events import rollback_log, seconds_since
 from outlast.core.parallel import Ranks
 from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.incomplete import skipped_steps
 from outlast.core.run_dir.run_identity import describe_changes, without_secrets
 from outlast.errors import DataError, StorageError, UserError
 from outlast.utils.files.atomic_fs import has_unfinished_write
@@ -59,6 +60,7 @@ class CheckpointLoader:
         self._emit_event = emit_event
         self._log = log
         self.rollbacks: dict[str, int] = {}
+        self._skipped = list[int]()
         self._received = ExitStack()
         """Holds this host's copy of a checkpoint that it lacks, until that is loaded."""
 
@@ -97,6 +99,7 @@ class CheckpointLoader:
             )
 
         on_rank_zero(lambda: request.prepare(self._store, has_live_peers))
+        self._skip_incomplete(config.checkpoint.allow_change)
         self.rollbacks = self._ranks.first({u.machine: u.step for u in rollback_log.read_all(self._run_dir)})
         marker = checkpoint_files.done_marker(self._run_dir)  # before the listing: other groups may be about to finish
         with self._received:
@@ -112,6 +115,16 @@ class CheckpointLoader:
                 f"{marker.get('step')}, is missing or superseded"
             )
         return saved
+
+    def _skip_incomplete(self, allow_change: Collection[str]) -> None:
+        """Make the incomplete checkpoints on disk unusable, if the run returns to a complete one."""
+        local = checkpoint_files.usable_checkpoints(self._run_dir) if self._ranks.rank == 0 else {}
+        skipped = skipped_steps(local, allow_change)
+        for step, lost in skipped.items():
+            self._log(f"skipping the incomplete checkpoint of step {step}, because {lost}")
+            self._emit_event("skip", step, why=lost)
+        self._skipped = self._ranks.first([*skipped])
+        self.damaged.update(self._skipped)
 
     def _load_newest(self, request: ResumeRequest, load: Callable[[StoredState], None]) -> SavedCheckpoint | None:
         started = time.perf_counter()
@@ -182,6 +195,8 @@ class CheckpointLoader:
         All ranks call this together, and each hashes its share of the files.
         """
         for step in self._ranks.first(checkpoint_files.checkpoint_steps(self._run_dir)):
+            if step in self._skipped:
+                continue
             self._received.close()
             source = self._run_dir
             error = ""

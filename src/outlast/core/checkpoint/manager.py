@@ -14,6 +14,8 @@ from typing import Any, Protocol, Unpack
 from torch import Tensor
 
 from outlast.config import Settings
+from outlast.config.sources.script_options import allow_change_option
+from outlast.core.checkpoint.completeness import CompletenessCheck
 from outlast.core.checkpoint.interim import CheckpointCost, InterimSchedule
 from outlast.core.checkpoint.loader import CheckpointLoader
 from outlast.core.checkpoint.resume import ResumeRequest
@@ -24,7 +26,7 @@ from outlast.core.checkpoint.writer import CheckpointWriter, WriterThread, free_
 from outlast.core.events import EventLog, kinds, last_commit, rollback_log
 from outlast.core.launcher import Launcher
 from outlast.core.parallel import Ranks
-from outlast.core.run_dir import checkpoint_files, rollback
+from outlast.core.run_dir import checkpoint_files, incomplete, rollback
 from outlast.errors import UnsavedError
 from outlast.utils.files.atomic_fs import staging_dir
 from outlast.utils.processes.stop_token import StopToken
@@ -101,6 +103,8 @@ class CheckpointManager:
         self.loader = CheckpointLoader(self.run_dir, ranks, self.store, damaged, self.emit_event, log)
         self.writer = CheckpointWriter(ranks, damaged, self.store.in_use if self.store else set(), self._on_written)
         self.suspects = SuspectLog(self.run_dir, events, log)
+        flag = allow_change_option([incomplete.LOST_VALUES], launcher.has_started_program)
+        self.completeness = CompletenessCheck(self._newest_complete_step, flag, log)
         self._postponed_at: float | None = None
         """Since when a due checkpoint has been waiting for a peer that heals."""
         self._is_postponed = False
@@ -286,6 +290,7 @@ class CheckpointManager:
             saved_step = next((s for s in steps if s <= step and self.loader.is_on_disk(s)), 0)
             self.schedule = self.schedule.taken_over(self.ranks.first(saved_step))
             self._postponed_at = None
+            self.completeness.begin(step)
             if self.store:
                 self.store.schedule_upload()
         elif self.schedule.is_leader and not is_leader:
@@ -299,6 +304,7 @@ class CheckpointManager:
         def get_checkpoint() -> StateSnapshot:
             state, metadata = get_state()
             metadata = {**self.suspects.carried_metadata(step), **metadata}
+            metadata |= self.completeness.on_capture(step, metadata, is_finished=step >= self._config().total_steps)
             if is_interim:
                 metadata[checkpoint_files.INTERIM] = True
             if self.loader.rollbacks:
@@ -315,6 +321,15 @@ class CheckpointManager:
         self.writer.start(self._config(), step, get_checkpoint, is_last)
         if not is_last and self.settings.async_mode != "async":
             self._finish_write()
+
+    def _newest_complete_step(self) -> int:
+        """Return the step of the newest checkpoint that lacks no value, or 0. All ranks call this together."""
+        step = 0
+        if self.ranks.rank == 0:
+            local = checkpoint_files.usable_checkpoints(self.run_dir, self.loader.damaged)
+            # A group that has taken over from another host may have no checkpoint on its disk.
+            step = (incomplete.newest_complete_step(local) or 0) if local else self.loader.stored_step
+        return self.ranks.first(step)
 
     def save_now(self, step: int, get_state: Callable[[], StateSnapshot]) -> None:
         """Start a step's checkpoint, which isn't due, once the running write has ended."""
@@ -334,7 +349,10 @@ class CheckpointManager:
     def _on_written(self, write: WriterThread) -> None:
         """Log a complete checkpoint and wake the uploader. The thread that has written it calls this."""
         held_s = write.blocked_s + (0.0 if write.is_alive() else write.duration_s)
-        self.emit_event("save", write.step, bytes=write.num_bytes, seconds=write.duration_s, held=round(held_s, 6))
+        fields = kinds.CheckpointFields(bytes=write.num_bytes, seconds=write.duration_s, held=round(held_s, 6))
+        if self.completeness.problem:
+            fields["why"] = self.completeness.problem
+        self.emit_event("save", write.step, **fields)
         if self._files:
             self._files.on_saved()
         if self.store:

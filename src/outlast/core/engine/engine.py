@@ -450,7 +450,7 @@ class Engine:
         """Log a hash of the training state and start a checkpoint, if either is due after the step just committed.
 
         Raises:
-            UserError: Too many consecutive updates were skipped.
+            UserError: Too many consecutive updates were skipped, or no checkpoint of the run is complete.
         """
         # The ranks of a script's synchronous step have already shared this, along with the hash of its update.
         if not (self.workload.spec.is_user_program and self.sync.is_synchronous):
@@ -467,6 +467,8 @@ class Engine:
             is_stopping = self.sync.work is not None and self.sync.work.stopping
             if self.config.checkpoint.enable and (is_last or not is_stopping):
                 self.checkpoints.maybe_save(self.step, self.is_leader(), self.checkpoint_state)
+        if self.checkpoints.completeness.is_fatal and not is_last:
+            self.finish(mark_done=False)  # which stores this step, and raises the error
         if self.consecutive_skips >= self.config.training.max_skipped_steps:
             raise UserError(
                 f"{self.consecutive_skips} updates in a row were skipped (training.max_skipped_steps), the last at "
@@ -533,6 +535,9 @@ class Engine:
 
         Returns:
             Whether this group has marked the run as finished.
+
+        Raises:
+            UserError: The run is unfinished, and none of its checkpoints is complete.
         """
         if self.step and self.step == self._left_to_peers_at:  # a script's stop calls this twice
             return False
@@ -562,6 +567,8 @@ class Engine:
         )
         departure = drive(store_last_step(group), last.perform)
         self._left_to_peers_at = self.step if departure.relies_on_peers else 0
+        if uploads and not is_finished and self.checkpoints.completeness.is_fatal:
+            raise UserError(self.checkpoints.completeness.problem)
         return departure.has_marked_done
 
     def _mark_done(self, fields: Mapping[str, Any]) -> bool:

@@ -281,7 +281,7 @@ class CheckpointFields(TypedDict, total=False):
     """How long training has waited for a save."""
     round: Count
     why: str
-    """Why a checkpoint is unusable, or wasn't written."""
+    """Why a checkpoint is unusable or incomplete, or wasn't written."""
     store: bool
     """Whether it is an upload that has failed."""
 

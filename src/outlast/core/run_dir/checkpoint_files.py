@@ -235,6 +235,13 @@ def complete_steps(run_dir: str | Path, damaged: Collection[int]) -> Iterator[in
     return (step for step in checkpoint_steps(run_dir) if step not in damaged and is_complete(run_dir, step))
 
 
+def usable_checkpoints(run_dir: str | Path, damaged: Collection[int] = ()) -> dict[int, dict[str, Any]]:
+    """Return step -> metadata of the checkpoints whose files have the right sizes, and that weren't rolled back."""
+    rollbacks = rollback_log.read_all(run_dir)
+    found = {step: read_metadata(run_dir, step) for step in complete_steps(run_dir, damaged)}
+    return {step: each for step, each in found.items() if each and not rollback_log.discarded_by(each, rollbacks)}
+
+
 def is_valid(run_dir: str | Path, step: int, part: tuple[int, int] | None = (0, 1)) -> bool:
     """Return whether a checkpoint is intact and was not rolled back. See `find_corruption` for `part`."""
     return not is_rolled_back(run_dir, step) and not find_corruption(run_dir, step, part)

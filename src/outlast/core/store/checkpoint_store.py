@@ -19,7 +19,7 @@ from typing import Any
 from outlast.core.events import rollback_log
 from outlast.core.events.rollback_log import Rollback
 from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
-from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir import checkpoint_files, incomplete
 from outlast.core.run_dir.checkpoint_files import MANIFEST
 from outlast.core.run_dir.rollback import archive_of
 from outlast.core.run_dir.run_identity import Metadata
@@ -41,6 +41,8 @@ _SUMMARY_KEYS = (
     "losses",
     "gpu",
     checkpoint_files.INTERIM,
+    incomplete.LOST,
+    incomplete.STEP_S,
 )
 """The checkpoint metadata that is needed to identify a stored checkpoint's run, and to decide whether to keep it."""
 

@@ -136,7 +136,7 @@ class ProcessOutput:
         if self._print_line:
             for line in lines:
                 # torch 2.9 announces each of Gloo's connections, which the log still has.
-                if not self._notices.is_repeated(line) and "number of connected peer ranks" not in line:
+                if not self._notices.is_omitted(line) and "number of connected peer ranks" not in line:
                     self._print_line(f"[{self.name}] {line}")
 
 

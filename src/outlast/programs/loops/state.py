@@ -115,7 +115,7 @@ class ScriptState:
         objects.ranks = engine.ranks
         objects.initial_device = engine.ranks.device
         objects.extra.may_differ = is_allowed(FROZEN, engine.config.checkpoint.allow_change)
-        self.tracker = StateTracker(objects, self.tensors, engine.log)
+        self.tracker = StateTracker(objects, self.tensors, engine.log, engine.config.checkpoint.allow_change)
         self.loaded: Position | None = None
         self._stored: StoredState | None = None
         self._is_restorable = True
@@ -165,7 +165,9 @@ class ScriptState:
         """Return this rank's tensors and metadata."""
         self.refresh()
         tensors, metadata = export_state(self.objects, self.objects.capture())
-        tracked, metadata["plain"][TRACKED] = self.tracker.state().export()
+        tracked_state = self.tracker.state()
+        tracked, metadata["plain"][TRACKED] = tracked_state.export()
+        metadata |= self.tracker.completeness(tracked_state)
         self.tracker.report_saved()
         position, metadata["plain"][_POSITION] = self._get_position().export()
         layout = metadata["layout"]

@@ -168,6 +168,8 @@ class ScriptTraining:
         depth = len(self.cursor.positions) - 1
         if depth and self.cursor.is_resumable:  # the code between two loops may have made new ones
             self._iterators.find()
+            self._tracker.lost.after_repeated_code(depth, is_first_pass=not self._tracker.num_commits)
+            self._tracker.program.frames.release_values()
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
         self._header_ids[depth] = 0 if is_shared else id(iterable)
         items = self._loaders.iterate(depth, iterable)
@@ -199,7 +201,11 @@ class ScriptTraining:
         checkpoints = self._engine.checkpoints
         step = self._engine.step
         is_overdue = self._is_stopping or checkpoints.schedule.is_owed(step)
-        return self._moments.are_worthwhile(depth, step, checkpoints.interval) or is_overdue
+        is_wanted = self._moments.are_worthwhile(depth, step, checkpoints.interval) or is_overdue
+        if is_wanted:
+            self._tracker.lost.before_repeated_code()
+            self._tracker.program.frames.release_values()
+        return is_wanted
 
     def record_moment(self) -> int:
         """Record the script's values and RNGs, and return a number for them."""
@@ -232,6 +238,7 @@ class ScriptTraining:
         self._tracker.restore()
         if not self.ending:
             self._structure.before_microbatches()
+            self._verifier.allows_lost = self._tracker.starts_afresh
             self._verifier.on_resume(loaded.checkpoint_id)
         self._tracker.program.frames.release_values()
         self._observer.clear()
@@ -311,8 +318,8 @@ class ScriptTraining:
             self._state.refresh()
             self._structure.before_microbatches()
         tracker.begin_update()
-        if tracker.commit(step, is_checkpoint=False):
-            tracker.program.frames.release_values()
+        tracker.commit(step, is_checkpoint=False)
+        tracker.program.frames.release_values()
         for optimizer in self._observer.optimizers:
             if not any(inner in self._objects.optimizers for inner in optimizers_in(optimizer, set())):
                 tracker.check_optimizer(optimizer)
@@ -358,6 +365,7 @@ class ScriptTraining:
             engine.end_run()
             engine.after_commit(last=True)
         self._session.store_last_step()
+        self._tracker.check_missing()
         write_rngs(rngs)
 
     def close(self, error: BaseException | None) -> None:

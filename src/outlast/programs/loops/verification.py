@@ -98,7 +98,12 @@ class StepVerifier:
         engine: The training's engine.
         loaders: The script's loaders.
         is_enabled: Whether to record and compare anything.
+
+    Attributes:
+        allows_lost: Whether the user has let lost values start afresh, which may explain any difference.
     """
+
+    allows_lost = False
 
     def __init__(self, engine: Engine, loaders: LoaderPositions, is_enabled: bool) -> None:
         self._engine = engine
@@ -201,7 +206,7 @@ class StepVerifier:
         """Return the quantities that may differ in the open step although no value is lost."""
         check = self._check
         allowed = {name for name in (DATA, COMPUTATION) if self._is_allowed(name, recorded)}
-        if COMPUTATION in allowed or any(step == check.step for step, *_ in self._engine.changes):
+        if self.allows_lost or COMPUTATION in allowed or any(step == check.step for step, *_ in self._engine.changes):
             return {*Quantity}
         causes = {*check.excused}
         if check.excused:  # the weights differ already

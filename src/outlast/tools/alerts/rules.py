@@ -18,7 +18,7 @@ MAX_NONFINITE_STEPS = 5
 MAX_MISSED_CHECKPOINTS = 3
 """The number of checkpoint intervals without a checkpoint that triggers an alert."""
 _EXITS_WITHOUT_RESTART = (EXIT_OK, EXIT_STOPPED, EXIT_FAILED_AFTER_TRAINING)
-_CAUSES_WITHIN_TRAINING = ("unsaved", "loss", "suspect", "excluded")
+_CAUSES_WITHIN_TRAINING = ("unsaved", "incomplete", "loss", "suspect", "excluded")
 """The problems that are identified by a step or a round, which each of a program's trainings counts anew."""
 
 
@@ -27,8 +27,8 @@ class Alert:
     """A notification about a run.
 
     Attributes:
-        cause: A machine-readable category: `stalled`, `given up`, `unsaved`, `store`, `loss`, `wrong`, `suspect`,
-            `excluded`, `left out`, `bucket`, `failed` or `finished`.
+        cause: A machine-readable category: `stalled`, `given up`, `unsaved`, `incomplete`, `store`, `loss`, `wrong`,
+            `suspect`, `excluded`, `left out`, `bucket`, `failed` or `finished`.
         text: A one-line description.
         needs_you: Whether the run needs attention. False if it has recovered or finished.
         key: Identifies the alert within the run, and is equal in the launches on all hosts.
@@ -208,6 +208,10 @@ class AlertRules:
         elif event["action"] == "save":
             self._checkpoint_step = max(self._checkpoint_step, event["step"])
             yield from self._resolve_problem("unsaved", f"checkpointing works again: saved step {event['step']}")
+            if "why" in event:
+                yield from self._open_problem("incomplete", event["why"], event["step"])
+            else:
+                yield from self._resolve_problem("incomplete", f"the checkpoint of step {event['step']} is complete")
 
     def _final_alert(self, event: kinds.End) -> Alert:
         done = event["code"] == EXIT_OK

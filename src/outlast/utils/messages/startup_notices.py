@@ -53,7 +53,10 @@ NoticeCode = Literal[
 ]
 SEE_STATE = "; see `outlast docs scripts`"
 """The end of each line about tracked values."""
+_ONLY_IN_LOG: tuple[NoticeCode, ...] = ("saved_values",)
+"""The notices that describe a healthy run in detail. The launcher writes them only to the log file."""
 _ANNOUNCEMENT = "\0outlast-notice:"
+_HIDDEN = "hidden "
 
 
 class StartupNotice(str):
@@ -85,13 +88,14 @@ class NoticeAnnouncer(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Announce the record if it is a notice, and let every record pass."""
         if isinstance(record.msg, StartupNotice):
+            prefix = _HIDDEN if record.msg.code in _ONLY_IN_LOG else ""
             with contextlib.suppress(OSError):
-                os.write(self._fd, f"{_ANNOUNCEMENT}{_checksum(escape_controls(record.msg))}\n".encode())
+                os.write(self._fd, f"{_ANNOUNCEMENT}{prefix}{_checksum(escape_controls(record.msg))}\n".encode())
         return True
 
 
 class NoticeDeduplicator:
-    """Tells the launcher which lines repeat a notice. All ranks on one console share an instance."""
+    """Tells the launcher which notices it needn't show. All ranks on one console share an instance."""
 
     def __init__(self) -> None:
         self._announced: set[str] = set()
@@ -108,11 +112,12 @@ class NoticeDeduplicator:
                 remaining.append(text)
         return remaining
 
-    def is_repeated(self, line: str) -> bool:
-        """Return whether a line is a notice that has been passed to this method before."""
-        if line in self._shown:
+    def is_omitted(self, line: str) -> bool:
+        """Return whether a line is a notice for the log file only, or one that was passed to this method before."""
+        checksum = _checksum(line)
+        if line in self._shown or f"{_HIDDEN}{checksum}" in self._announced:
             return True
-        if _checksum(line) in self._announced:
+        if checksum in self._announced:
             self._shown.add(line)
         return False
 

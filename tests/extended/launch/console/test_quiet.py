@@ -140,7 +140,6 @@ EXPECTED = {
     "lightning": (
         *(SURVIVE, BATCH, VERIFIED),
         r"epoch \d, step \d: loss \S+  accuracy \S+",
-        r"also saving what training has changed: sampler\.epoch, module\.accuracy; .*",
     ),
     "built-in": (r"8 steps are \S+ epochs of the text", r"step \d/8  loss \S+  lr \S+  grad norm .*"),
 }

@@ -216,7 +216,7 @@ finish(model)
 def test_an_optimizer_that_no_variable_leads_to_is_named(tmp_path: Path) -> None:
     code = "if epoch == 1:\n    torch.hidden = torch.optim.Adam(model.parameters(), 0.02)"
     text = at_epoch_start(code).replace("optimizer.step()", "getattr(torch, 'hidden', optimizer).step()")
-    assert "warning: none of the script's variables leads to an optimizer Adam" in Script(tmp_path, text).run(4).output
+    assert "Adam (none of the script's variables leads to this optimizer)" in Script(tmp_path, text).run(4).output
 
 
 def test_a_script_that_exits_in_its_loop_is_finished(tmp_path: Path) -> None:

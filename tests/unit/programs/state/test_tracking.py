@@ -1,4 +1,4 @@
-"""Whatever training changes is saved and restored, or named, and what belongs to the process stays with it."""
+"""Whatever training changes is saved and restored, and what belongs to the process stays with it."""
 
 import ast
 import re
@@ -250,36 +250,17 @@ RESTORED = {
         "update": "if step == 3:\n    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: decay**n)\n"
         "if scheduler:\n    scheduler.step(); decay -= 0.01",
     },
+    "metrics that the loop creates": {
+        "setup": "import torchmetrics; mean = accuracy = None",
+        "update": "if step == 2:\n    mean, accuracy = torchmetrics.MeanMetric(), torchmetrics.Accuracy('binary')\n"
+        "if step >= 2:\n    mean.update(step.loss); accuracy(torch.ones(1), torch.tensor([step % 2]))",
+        "result": "mean.compute().item(), accuracy.compute().item()",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"
         "held_out = DataLoader(Subset(dataset, [epoch + 1, 7]), 2)",
         "result": "sums",
-    },
-}
-
-NAMED = {
-    "an iterator that the loop creates and keeps": {
-        "update": "if step == 1:\n    value = itertools.chain('abc')\nnext(value)",
-    },
-    "an object with a finalizer": {
-        "setup": "value = None\nclass Temporary:\n    def __del__(self): pass",
-        "update": "value = Temporary()",
-    },
-    "a variable whose existence the script tests": {
-        "update": "if 'value' not in globals():\n    globals()['value'] = {'scale': os.getpid, 'count': 0}\n"
-        "globals()['value']['count'] += 1",
-    },
-    "an array's subclass": {"setup": "value = None", "update": "value = np.arange(3).view(np.recarray)"},
-    "an object from a library that the loop imports": {
-        "setup": "value = None; sys.modules.pop('simulators', None)",
-        "update": "value = __import__('simulators').Bounds()",
-    },
-    "a second name": {"setup": "first = value = None", "update": "first = value = [os.getpid]"},
-    "a simulator with native state": {
-        "setup": "import simulators; value = simulators.Bounds()\n"
-        "value.engine, value.rng = __import__('tokenizers').models.BPE(), np.random.default_rng(0)",
-        "update": "value.rng.random()",
     },
 }
 
@@ -291,13 +272,6 @@ def installed_library(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(folder)
         yield
-
-
-@pytest.mark.parametrize("name", NAMED)
-def test_a_value_that_would_not_come_back_is_named_before_any_restart(tmp_path, capsys, name):
-    train_until(tmp_path, NAMED[name], 2)
-    out = capsys.readouterr().out
-    assert re.search(r"warning: \S*value has changed", out) and not re.search(r"also saving.*value(?!\.)", out)
 
 
 @pytest.mark.parametrize("name", by_check(["variables that the loop creates"], release=RESTORED))
@@ -347,27 +321,6 @@ def test_a_change_that_cannot_alter_the_result_gets_no_warning(tmp_path, capsys,
     train_until(tmp_path / "resumed", WITHOUT_WARNING[name], 6)
     assert train(tmp_path / "resumed", WITHOUT_WARNING[name]) == train(tmp_path / "undisturbed", WITHOUT_WARNING[name])
     assert "warning" not in capsys.readouterr().out
-
-
-def test_an_iterator_that_only_the_first_steps_replace_is_named_before_any_restart(tmp_path, capsys):
-    train_until(tmp_path, {"update": "if step <= 2:\n    rows = iter(dataset.x)\nnext(rows)"}, 5)
-    assert re.search(r"warning: \S*rows has changed", capsys.readouterr().out)
-
-
-@pytest.mark.parametrize("is_new", ["step <= 3", "step <= 3 or step % 2"])
-def test_an_iterator_is_named_in_the_first_step_that_keeps_it(tmp_path, capsys, is_new):
-    train_until(tmp_path, {"update": f"if {is_new}:\n    rows = iter(dataset.x)\nnext(rows)"}, 4)
-    assert re.search(r"warning: \S*rows has changed", capsys.readouterr().out)
-
-
-def test_a_class_that_a_restart_would_lack_is_named_at_the_first_checkpoint(tmp_path, capsys):
-    lines = {
-        "setup": "Early = collections.namedtuple('Early', 'loss')",
-        "entered": "Late = collections.namedtuple('Late', 'loss')",
-        "update": "run.state.update(early=Early(1.0), late=Late(1.0))",
-    }
-    train_until(tmp_path, lines, 2)
-    assert re.search(r"warning: the class of \S*late didn't exist when the run began", capsys.readouterr().out)
 
 
 def test_what_load_state_dict_replaces_does_not_differ_from_a_peer_that_has_loaded_nothing(tmp_path):
@@ -514,14 +467,12 @@ def test_an_earlier_trainings_epoch_equals_the_int_that_a_restart_restores() -> 
     assert not (is_same(2, Epoch(3)) or is_same(1, True) or is_same(2.0, Step(2)))
 
 
-def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_value(tmp_path, capsys):
-    lines = {"setup": "seen, token, extra = 0, '', itertools.cycle('abc')", "microbatch": "seen += len(x)"}
-    train_until(tmp_path, lines | {"update": "token = 'hunter2'; next(extra)"}, 1)
+def test_the_log_names_what_is_saved_and_accumulated_but_shows_no_value(tmp_path, capsys):
+    lines = {"setup": "seen, token = 0, ''", "microbatch": "seen += len(x)", "update": "token = 'hunter2'"}
+    train_until(tmp_path, lines, 1)
     out = capsys.readouterr().out
     assert "changed: seen, token;" in out and "hunter2" not in out
-    assert (
-        "warning: each microbatch changes seen," in out and "warning: extra has changed, but holds an iterator" in out
-    )
+    assert "warning: each microbatch changes seen," in out
 
 
 @pytest.mark.parametrize(("place", "is_passed"), [("setup", True), ("setup", False), ("head", False)])
@@ -529,17 +480,6 @@ def test_a_scaler_that_was_not_passed_is_named_once(tmp_path, capsys, place, is_
     creation = "scaler = torch.amp.GradScaler('cpu', 1.0)" + "; others = [scaler]" * is_passed
     train(tmp_path, {place: creation, "microbatch": "loss = scaler.scale(loss)"})
     assert capsys.readouterr().out.count("GradScaler that wasn't passed") == (not is_passed)
-
-
-def test_a_module_that_the_loop_imports_is_named(tmp_path, capsys, monkeypatch):
-    monkeypatch.syspath_prepend(tmp_path)
-    for name in ("early_norms", "late_norms"):
-        (tmp_path / f"{name}.py").write_text("history = []")
-    lines = {"setup": "__import__('early_norms')"}
-    lines["update"] = "__import__('late_norms'); __import__('early_norms').history.append(1)"
-    train_until(tmp_path, lines, 1)
-    out = capsys.readouterr().out
-    assert "module late_norms was" in out and ": early_norms.history" in out
 
 
 def test_enumerate_and_zip_around_the_loop_are_named_and_text_arguments_are_not_stored(tmp_path, capsys):

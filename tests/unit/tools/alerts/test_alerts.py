@@ -96,6 +96,13 @@ def test_failed_or_overdue_checkpoints_alert() -> None:
     ]
 
 
+def test_incomplete_checkpoints_alert_once() -> None:
+    save = {"t": 300.0, "kind": "checkpoint", "action": "save", "step": 25}
+    incomplete = save | {"why": "the checkpoint of step 25 is incomplete"}
+    found = alerts_for([save, incomplete, incomplete, save], AlertRules(60, 0, 100.0))
+    assert found == [("incomplete", True), ("incomplete", False)]
+
+
 def test_a_persistent_non_finite_loss_alerts_and_a_skipped_step_does_not() -> None:
     events, rules = started_run().run(20).events, AlertRules(60, 0, 100.0)
     for e in events:

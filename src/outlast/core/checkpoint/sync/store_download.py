@@ -12,6 +12,7 @@ from outlast.core.events import rollback_log, seconds_since
 from outlast.core.launcher import Launcher
 from outlast.core.lifecycle.commit_id import CommitId
 from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.incomplete import skipped_steps
 from outlast.core.run_dir.run_identity import Metadata
 from outlast.core.store.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.core.store.client.remote_fs import RemoteFS, describe_error, is_permanent
@@ -65,6 +66,7 @@ class StoreDownloader:
     ) -> None:
         self._run_dir = Path(config.job.run_dir)
         self._requested_step = config.checkpoint.load_step
+        self._allow_change = config.checkpoint.allow_change
         self._prefers_store = bool(config.fault_tolerance.bucket)
         """Whether a peer's state would travel through the store too."""
         self._launcher = launcher
@@ -170,15 +172,28 @@ class StoreDownloader:
         if local:
             self._claim.check_history(local[max(local)], stored)
         self._check_not_deleted({*steps, *checkpoint_files.checkpoint_steps(self._run_dir)})
+        skipped = self._skip_incomplete(stored, local)
+        stored = {step: metadata for step, metadata in stored.items() if step not in skipped}
+        local = {step: metadata for step, metadata in local.items() if step not in skipped}
         newest = max(local, default=0)
         if newest == max(stored, default=0):  # the copy on disk may be damaged although its sizes are right
-            newest = checkpoint_files.newest_step(self._run_dir) or 0
+            newest_first = sorted(local, reverse=True)
+            newest = next((step for step in newest_first if checkpoint_files.is_valid(self._run_dir, step)), 0)
         for step, problem in [*self._store.unreadable.items()]:
             if step > max([newest, *stored]):
                 self._report_damaged(step, problem)
         intact = {step: metadata for step, metadata in local.items() if step <= newest}
         candidates = sorted((step for step in newer_steps(stored, intact) if step >= newest), reverse=True)
         return self._with_files(candidates, stored, has_local=newest > 0)
+
+    def _skip_incomplete(self, stored: Mapping[int, Metadata], local: Mapping[int, Metadata]) -> Collection[int]:
+        """Return the steps of the incomplete checkpoints that the resume skips. The loader reports those on disk."""
+        skipped = skipped_steps({**stored, **local}, self._allow_change)
+        self._store.damaged.update(skipped.keys() & stored.keys())  # so that they are replaced
+        for step in sorted(skipped.keys() - local.keys()):
+            self._log(f"skipping the incomplete checkpoint of step {step}, because {skipped[step]}")
+            self._emit_event("skip", step, path=self._store.checkpoint_url(step), why=skipped[step])
+        return skipped.keys()
 
     def _with_files(self, steps: list[int], stored: Mapping[int, Metadata], has_local: bool) -> list[int]:
         """Skip the newest checkpoints if their host was lost before it had uploaded the program's earlier files.

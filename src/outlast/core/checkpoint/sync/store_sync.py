@@ -25,6 +25,7 @@ from outlast.core.events import event_files, rollback_log, seconds_since
 from outlast.core.launcher import Launcher
 from outlast.core.lifecycle.commit_id import CommitId
 from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.incomplete import newest_complete_step, resume_step
 from outlast.core.run_dir.run_identity import Metadata, differences, fork_between
 from outlast.core.store.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.core.store.client.remote_fs import RemoteFS, describe_error
@@ -207,9 +208,11 @@ class StoreSync:
         for step in self._superseded(steps, stored):
             self.store.remove(step)
         replaced = self._superseded({*local, *stored}, local | stored)
-        step = max(newer_steps(local, stored) - replaced, default=None)
-        if step is None:
+        unsent = newer_steps(local, stored) - replaced
+        if not unsent:
             return False
+        resumed = resume_step(local)  # which may precede incomplete checkpoints
+        step = resumed if resumed in unsent else max(unsent)
         commit = CommitId.of(local[step])
         directory = checkpoint_files.checkpoint_path(self.run_dir, step)
         self._startup.upload_listings()
@@ -245,13 +248,12 @@ class StoreSync:
         keep = settings.keep_latest_k
         every = settings.keep_every
         interim = [step for step, metadata in valid.items() if metadata.get(checkpoint_files.INTERIM)]
-        return set(retention.superseded(steps, valid, newest, keep, every, best, trusted, retained, interim))
+        complete = newest_complete_step(valid)
+        return set(retention.superseded(steps, valid, newest, keep, every, best, trusted, retained, interim, complete))
 
     def _local(self) -> dict[int, Metadata]:
         """Return step -> metadata of the valid checkpoints on disk."""
-        steps = checkpoint_files.complete_steps(self.run_dir, self._damaged)
-        metadata = {step: checkpoint_files.read_metadata(self.run_dir, step) for step in steps}
-        return valid_checkpoints(metadata, rollback_log.read_all(self.run_dir))
+        return checkpoint_files.usable_checkpoints(self.run_dir, self._damaged)
 
     # Ownership -------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import xxhash
 
 from outlast.config.store_urls import training_location
-from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir import checkpoint_files, incomplete
 from outlast.launch.outputs.records import version_of
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES
 from outlast.utils.files import bounded_json
@@ -213,6 +213,14 @@ class Manifests:
     def checkpoint_steps(self, training: int) -> list[int]:
         """Return the steps of a training's checkpoints on this disk."""
         return checkpoint_files.checkpoint_steps(training_location(self._run_dir, training))
+
+    def resume_step(self, training: int) -> int:
+        """Return the step of the oldest checkpoint on this disk from which a training may resume next, or 0."""
+        run_dir = training_location(self._run_dir, training)
+        newest = max(checkpoint_files.checkpoint_steps(run_dir), default=0)
+        if not (checkpoint_files.read_metadata(run_dir, newest) or {}).get(incomplete.LOST):
+            return newest
+        return incomplete.resume_step(checkpoint_files.usable_checkpoints(run_dir))
 
 
 manifests_of = cache(Manifests)

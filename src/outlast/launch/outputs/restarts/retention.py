@@ -14,7 +14,7 @@ def live_manifests(journal: Journal, manifests: Manifests) -> list[Manifest]:
     ids = manifests.ids()
     oldest_steps = dict[int, int]()
     for training in {id.training for id in ids}:
-        oldest_steps[training] = max(manifests.checkpoint_steps(training), default=0)
+        oldest_steps[training] = manifests.resume_step(training)
         if journal.store and stored_training <= training:  # the store may be behind
             oldest_steps[training] = min(oldest_steps[training], stored_step if stored_training == training else 0)
     live = (manifests.read(id) for id in ids if id.step >= oldest_steps[id.training])

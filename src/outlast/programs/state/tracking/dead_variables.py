@@ -3,7 +3,7 @@
 The last batch's logits are the usual example. Saving them could make a checkpoint several times as large, and a
 snapshot would keep them in a GPU's memory while the next ones are computed.
 
-The bytecode shows which instructions can follow the current one. It doesn't show a read through `locals()` or `eval`.
+The bytecode shows which instructions can follow the current one. It doesn't show a read through `eval`.
 """
 
 import dis
@@ -18,14 +18,19 @@ MIN_ELEMENTS = 1 << 16
 """A smaller value is saved anyway, so that an edited script can still read it."""
 _MAX_ITEMS = 64
 _VARIABLE_OPERATIONS = ("_FAST", "_NAME", "_GLOBAL", "_DEREF")
+_READERS_OF_ALL = ("locals", "globals")
 _STORES = ("STORE_FAST", "STORE_NAME", "STORE_FAST_STORE_FAST")
 
 
 def dead_variables(frame: FrameType) -> set[str]:
     """Return the names of such variables in a running function, or in a module whose top level is running."""
-    code = frame.f_code
     large = (name for name, value in [*frame.f_locals.items()] if _is_large_result(value))
-    return {name for name in large if not (_is_read_elsewhere(code, name) or _is_read_next(code, frame.f_lasti, name))}
+    return {name for name in large if is_dead_variable(frame, name)}
+
+
+def is_dead_variable(frame: FrameType, name: str) -> bool:
+    """Return whether a running function or module will assign one of its variables before it reads it again."""
+    return not (_is_read_elsewhere(frame.f_code, name) or _is_read_next(frame.f_code, frame.f_lasti, name))
 
 
 def _is_large_result(value: Any) -> bool:
@@ -50,7 +55,7 @@ def _is_read_elsewhere(code: CodeType, name: str) -> bool:
 
 def _uses_global(code: CodeType, name: str) -> bool:
     instructions = dis.get_instructions(code)
-    if any(each.argval == name and each.opname.endswith(("_GLOBAL", "_NAME")) for each in instructions):
+    if any(each.argval in (name, "globals") and each.opname.endswith(("_GLOBAL", "_NAME")) for each in instructions):
         return True
     return any(_uses_global(each, name) for each in code.co_consts if type(each) is CodeType)
 
@@ -72,6 +77,8 @@ def _is_read_next(code: CodeType, position: int, name: str) -> bool:
         seen.add(offset)
         instruction = instructions[offset]
         names = instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
+        if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME") and instruction.argval in _READERS_OF_ALL:
+            return True
         if any(part in instruction.opname for part in _VARIABLE_OPERATIONS) and name in names:
             if instruction.opname in _STORES or (instruction.opname == "STORE_FAST_LOAD_FAST" and names[0] == name):
                 continue

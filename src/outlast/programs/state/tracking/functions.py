@@ -19,8 +19,9 @@ from outlast.programs.state.value_encoding import UnsupportedValue
 _LIBRARY_MODULES = (
     *("torch.nn.functional.", "torch.nn.modules.", "torch.optim.", "torch.utils.data._utils.collate."),
     *("transformers.optimization.", "diffusers.optimization."),
+    *("torchmetrics.metric.", "torchmetrics.utilities.data."),
 )
-"""The modules of layers, optimizers, schedules and collators, which do nothing but compute."""
+"""The modules of layers, optimizers, schedules, collators and metrics, which do nothing but compute."""
 
 
 class Definitions:

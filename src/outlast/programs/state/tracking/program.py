@@ -20,7 +20,7 @@ from outlast.programs.state.optimizer_state import optimizers_in
 from outlast.programs.state.stateful_objects import StatefulObjects
 from outlast.programs.state.structure_changes import StructureChanges
 from outlast.programs.state.tensor_inventory import buffers, submodules
-from outlast.programs.state.tracking.dead_variables import dead_variables
+from outlast.programs.state.tracking.dead_variables import dead_variables, is_dead_variable
 from outlast.programs.state.tracking.derived_tensors import DerivedTensors
 from outlast.programs.state.tracking.frames import Frames, user_frames
 from outlast.programs.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
@@ -179,6 +179,15 @@ class TrackedProgram:
         variables = self.frames.mirrors[name] if name else frame.f_globals
         initial = self.initial.entries.get(id(variables))
         return variables["__name__"], dead_variables(frame).difference(initial.contents if initial else ())
+
+    def is_dead(self, change: Change) -> bool:
+        """Return whether a change is that of a variable which the script will assign before it reads it again."""
+        if change.entry.kind is not Kind.VARIABLES or change.action != "set":
+            return False
+        variables = change.entry.value
+        functions = [frame for name, frame in self.frames.frames.items() if self.frames.mirrors[name] is variables]
+        modules = [frame for frame in user_frames(self.scope) if frame.f_locals is variables]
+        return any(is_dead_variable(frame, change.key) for frame in functions + modules)
 
     def snapshot(self, earlier: Mapping[int, Entry] | None = None, limits: Limits = Limits()) -> Snapshot:  # noqa: B008
         """Return a snapshot of everything that is tracked, using the entries in `earlier` where it has some."""

@@ -548,9 +548,12 @@ def _create(cls: Any, buffers: Mapping[str, bool]) -> Any:
 
 
 def has_state_methods(cls: type, scope: Scope) -> bool:
-    """Return whether the script defines how to get and set a class's state. A library's methods may load a pickle."""
-    methods = (getattr(cls, name, None) for name in ("__getstate__", "__setstate__"))
-    return can_create(cls) and all(scope.is_users(getattr(method, "__module__", None)) for method in methods)
+    """Return whether the script or torchmetrics defines how to get and set a class's state.
+
+    Another library's methods may load a pickle.
+    """
+    modules = [getattr(getattr(cls, name, None), "__module__", None) for name in ("__getstate__", "__setstate__")]
+    return can_create(cls) and all(scope.is_users(module) or module == "torchmetrics.metric" for module in modules)
 
 
 def encode_state(writer: Writer, value: Any, state: Any) -> list[Any]:

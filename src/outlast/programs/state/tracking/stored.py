@@ -37,6 +37,9 @@ class TrackedState:
         hidden_names: See `MainValues.hidden`.
         withheld_names: The values of the stateful objects that are stored without a secret that training has obtained.
         start_times: The result of `StartTimes.export`.
+        lost: See `LostValues.problems`.
+        expected_names: See `LostValues.expected`.
+        allows_lost: Whether the user has let lost values start afresh at each resume.
     """
 
     records: Sequence[Record] = ()
@@ -49,6 +52,9 @@ class TrackedState:
     hidden_names: Sequence[str] = ()
     withheld_names: Sequence[str] = ()
     start_times: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    lost: Mapping[str, str] = field(default_factory=dict)
+    expected_names: Sequence[str] = ()
+    allows_lost: bool = False
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`. The records' text is a tensor too, because it may be long."""

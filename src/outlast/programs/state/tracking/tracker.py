@@ -1,4 +1,4 @@
-"""The tracker: whatever training changes is saved and restored, or named.
+"""The tracker: whatever training changes is saved and restored, or else no process continues without it.
 
 It finds the values outside any `state_dict()` by comparing the program's objects with a snapshot. That is too slow for
 every step, so it happens only at some commits (see `StateTracker.commit`), for each heal, and between epochs. The
@@ -20,7 +20,6 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from enum import Enum
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -30,18 +29,21 @@ from torch.optim import Optimizer
 
 from outlast.config.context import remedies
 from outlast.core.checkpoint.state_dict import StoredState
+from outlast.core.run_dir.incomplete import LOST, LOST_VALUES, describe_remedy
+from outlast.errors import UserError
 from outlast.programs.migrations.attributes import EarlierFormat
 from outlast.programs.state.stateful_objects import StatefulObjects, display_name
 from outlast.programs.state.tracking.derived_tensors import DerivedTensors
 from outlast.programs.state.tracking.early_changes import EarlyChanges
 from outlast.programs.state.tracking.frames import user_frames
 from outlast.programs.state.tracking.hook_flags import HookFlags
+from outlast.programs.state.tracking.lost_values import LostValues, describe_lost
 from outlast.programs.state.tracking.main_values import MainValues, Report
-from outlast.programs.state.tracking.objects import MISSING, Kind, holds_resource, is_native_or_process
+from outlast.programs.state.tracking.objects import MISSING, Kind, holds_resource
 from outlast.programs.state.tracking.ownership import DIFFERS, Comparison, is_changed_by_first, is_listed, summarize
 from outlast.programs.state.tracking.program import TrackedProgram
-from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record
-from outlast.programs.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_exhausted, is_same
+from outlast.programs.state.tracking.records import SECRET, Record
+from outlast.programs.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_same
 from outlast.programs.state.tracking.start_times import StartTimes
 from outlast.programs.state.tracking.stored import TrackedState
 from outlast.utils.messages.startup_notices import SEE_STATE, NoticeCode, StartupNotice
@@ -58,10 +60,7 @@ _DERIVED = (
     "warning: {} was computed from the training state inside `with outlast.run` and isn't saved, so a restart computes "
     "it from trained weights. If training depends on it, compute it above `outlast.run`"
 )
-_LATE_CLASS = (
-    "warning: the class of {} didn't exist when the run began, so a restart can't load the checkpoint. Define or "
-    "import it before training"
-)
+_LATE_CLASS = "its class didn't exist when the run began"
 _LACKING_SECRET = (
     "warning: {} held a secret that this process doesn't have, and now holds a placeholder. Set the secret before "
     "training, or obtain it again in load_state_dict()"
@@ -70,10 +69,8 @@ _WITHHELD = (
     "warning: {} held a credential that training had obtained. It wasn't saved, so this process has its own value or "
     "a placeholder there. Obtain it again after a restart, or rename its variable if it is no secret"
 )
-_UNSEEN_OPTIMIZER = (
-    "warning: none of the script's variables leads to an optimizer {}, so a resume lacks its state. Keep it in a "
-    "variable, or create it before the loop"
-)
+_UNSEEN_OPTIMIZER = "none of the script's variables leads to this optimizer"
+_NOT_REMADE = "training hasn't made it again since the restart"
 _HASHING_SHARE = 0.01
 """The share of the run's time that may go to hashing large values. Only the start and exported states may exceed it."""
 _SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET, Kind.OPAQUE)
@@ -88,11 +85,14 @@ class StateTracker:
         objects: The objects that were passed to `outlast.run`.
         tensors: Returns their tensors.
         log: Logs a line.
+        allow_change: The launch's setting of that name.
 
     Attributes:
         derived: Follows what the script computes from the training state, until the loop begins.
         early: What a trainer has changed before the run began. A front end may replace it until the loop begins.
         main: Hands the values that only the main process changes from one leader to the next.
+        lost: Finds the values that can't be stored, and that the program needs.
+        starts_afresh: Whether the user has let those start afresh at each resume. Checkpoints keep this.
         recreated: The names that are assigned by code which every restarted process runs again.
         loaded: The state that was loaded since the last commit, if any.
         summary: Describes the values after the last commit to the other groups, if they were examined.
@@ -108,12 +108,18 @@ class StateTracker:
     num_commits = 0
 
     def __init__(
-        self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]], log: Callable[[str], None]
+        self,
+        objects: StatefulObjects,
+        tensors: Callable[[], Mapping[str, Tensor]],
+        log: Callable[[str], None],
+        allow_change: Collection[str] = (),
     ) -> None:
         self._objects = objects
         self._log = log
         self.program = TrackedProgram(objects, tensors)
         self.derived = DerivedTensors()
+        self.lost = LostValues(self.program)
+        self.starts_afresh = LOST_VALUES in allow_change
         self.recreated = set[str]()
         self._recreated_in_epoch = set[str]()
         self._earlier = [o for o in objects.others if isinstance(o, EarlierFormat)]
@@ -128,21 +134,16 @@ class StateTracker:
         self._hook_flags = HookFlags(self.program)
         self._start_times = StartTimes(self.program)
         self._library_internals = set[str]()
-        self._unrestored = list[Record]()
+        self._unrestored = list[str]()
         self._reported = set[tuple[str, str]]()
         self._changing: dict[int, Any] = {}
         """The RNGs and the objects that were seen to change, by id."""
         self._committed: Snapshot | None = None
         """Their state after the last commit, while a peer may ask for it."""
         self._records: list[Record] | None = None
-        self._reassigned: dict[str, tuple[Callable[[], Any], int, Callable[[], Any]]] = {}
-        """For each variable that gets a new iterator in every step: the last one seen, `num_commits` then, and a
-        function that reads the variable."""
         self._other_optimizers = weakref.WeakSet[Optimizer]()
         self._checked_optimizer_classes = set[type]()
         self._may_hash_at = 0.0
-        self._optional: dict[str, Callable[[], Any]] = {}
-        """References to the optional values that couldn't be stored at the last examination, by name."""
 
     def begin(self) -> None:
         """Take the snapshot from which changes are counted."""
@@ -168,11 +169,10 @@ class StateTracker:
         self.main.close()
         self.early = EarlyChanges()
         self._committed = self.loaded = None
-        self._reassigned = {}
+        self.lost = LostValues(self.program)
         self._records = []
         self._changing = {}
         self._epoch_starts = {}
-        self._optional = {}
 
     def report(self, names: Iterable[str], text: str, code: NoticeCode = "tracking_problem") -> None:
         """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
@@ -181,11 +181,12 @@ class StateTracker:
             self._log(StartupNotice(code, text.replace("{}", summarize(new)) + SEE_STATE))
 
     def check_optimizer(self, optimizer: Optimizer) -> None:
-        """Warn of an optimizer outside the training state that has made several steps, unless it is tracked."""
+        """Count an optimizer outside the training state as lost if it has made several steps, and isn't tracked."""
         if optimizer in self._other_optimizers and type(optimizer) not in self._checked_optimizer_classes:
             self._checked_optimizer_classes.add(type(optimizer))
             if not self.program.is_reachable(optimizer):
-                self.report([type(optimizer).__name__], _UNSEEN_OPTIMIZER)
+                self.lost.add(type(optimizer).__name__, _UNSEEN_OPTIMIZER)
+                self._records = None
             self.program.frames.release_values()
         self._other_optimizers.add(optimizer)
 
@@ -215,10 +216,7 @@ class StateTracker:
 
     def begin_update(self) -> None:
         """Note that a step's microbatches are done, so that no peer can ask for the previous state."""
-        if self._unrestored:
-            remade = {change.name for change in self.program.changes()}
-            lost = [record.name for record in self._unrestored if record.name not in remade or not record.problem]
-            self.report(lost, "warning: {} had changed before the restart, and could not be restored")
+        self.report(self._unrestored, "warning: {} had changed before the restart, and could not be restored")
         self._committed = None
         self._records = None
         self._unrestored = []
@@ -234,7 +232,8 @@ class StateTracker:
         self.loaded = self.summary = self._records = self._committed = None
         self.num_commits += 1
         self.program.step = step
-        is_required = self._has_kept_iterator() or is_checkpoint or self.num_commits <= 2
+        self.lost.on_commit()
+        is_required = is_checkpoint or self.num_commits <= 2
         if is_due := is_required or step.bit_count() == 1:
             is_complete = self._compare_completely(is_required)
             ranks = self._objects.ranks
@@ -252,19 +251,6 @@ class StateTracker:
         parsed = [Report(**report) for report in reports]
         if self.main.receive(parsed, has_peers, is_synchronous, only_owned=has_own_values):
             self._records = None
-
-    def _has_kept_iterator(self) -> bool:
-        """Return whether a variable that has had a new iterator in every step has kept one since the last commit."""
-        if self._reassigned:
-            self.program.read_frames()
-        is_kept = False
-        for name, (iterator, _, read) in [*self._reassigned.items()]:
-            value = read()
-            if value is iterator() and isinstance(value, Iterator) and not is_exhausted(value):
-                is_kept = True
-            else:
-                self._reassigned[name] = _reference(value), self.num_commits, read
-        return is_kept
 
     def _compare_completely(self, is_required: bool) -> bool:
         """Hash the large arrays and collections, if that is required or within their share of time. Return if it is."""
@@ -333,7 +319,20 @@ class StateTracker:
             hidden_names=sorted(self.main.hidden),
             withheld_names=sorted(map(display_name, self._objects.references.withheld)),
             start_times=self._start_times.export(),
+            lost=self._lost_values(),
+            expected_names=[*self.lost.expected, *sorted(self.lost.missing)],
+            allows_lost=self.starts_afresh,
         )
+
+    def _lost_values(self) -> dict[str, str]:
+        late_classes = sorted(map(display_name, self._objects.references.late_classes))
+        problems = self.lost.problems | dict.fromkeys(late_classes, _LATE_CLASS)
+        return {name: problem for name, problem in problems.items() if self.program.is_tracked(name)}
+
+    def completeness(self, state: TrackedState) -> dict[str, str]:
+        """Return the metadata that marks a checkpoint as incomplete, if it is. All ranks call this together."""
+        lost = self._objects.ranks.error("" if self.starts_afresh else describe_lost(state.lost))
+        return {LOST: lost} if lost else {}
 
     def report_saved(self) -> None:
         """List what a checkpoint holds for the first time, and what it leaves to each process."""
@@ -342,11 +341,11 @@ class StateTracker:
         reasons = {name: "a reading of this process's clock" for name in names if name in self.program.clocks.names}
         saved = [name for name in names if name not in reasons]
         self.report(saved, "also saving what training has changed: {}", "saved_values")
-        self.report(sorted(map(display_name, self._objects.references.late_classes)), _LATE_CLASS)
-        self.report(_withheld_names(self.state()), "not saving the credential in {}")
+        self.report(_withheld_names(self.state()), "not saving the credential in {}", "saved_values")
         reasons |= self.program.ignored
         for reason in sorted(set(reasons.values()) - {""}):
-            self.report([name for name in reasons if reasons[name] == reason], f"not saving {{}}: {reason}")
+            omitted = [name for name in reasons if reasons[name] == reason]
+            self.report(omitted, f"not saving {{}}: {reason}", "saved_values")
 
     def _examine(self) -> tuple[list[Record], dict[str, Any]]:
         """Return the records of the changes and a summary for `Comparison`, and name what can't be restored."""
@@ -356,14 +355,14 @@ class StateTracker:
         uncompared = program.uncompared_changes(lambda entry: self.main.is_followed(entry.name))
         changes, of_leader = self.main.replace_own(uncompared + program.changes(at=self._committed), self._committed)
         records = program.write(changes, self._committed)
-        records = self._mark_reassigned(changes, records)
+        recreated = self.recreated | self._recreated_in_epoch
+        records = self.lost.examine(changes, records, recreated, is_first_step=self.num_commits <= 1)
         self._digests = {record.name: record.digest() for record in records}
         self._changing |= {id(c.entry.value): c.entry.value for c in changes if self._is_copied_in_steps(c.entry)}
         self._library_internals = {change.name for change in changes if program.is_library_internal(change)}
         recorded = [*zip(changes, records, strict=True)]
         self._update_guards([(change, record) for change, record in recorded if change.name not in earlier], earlier)
         self._examine_hook_flags([c for c in changes if earlier.get(c.name) != self._digests[c.name]])
-        self._report_unrestorable(recorded, earlier)
         # A value that the leader's has replaced isn't compared, even if the next quorum shows that all groups have it.
         replaced = {record.name: ["", "", False, False] for record in of_leader}
         return records + of_leader, replaced | self._summarize(recorded, earlier)
@@ -374,20 +373,6 @@ class StateTracker:
             "warning: {} has changed at about the time that a hook was registered, and a restart restores values but "
             f"not hooks. If it says that the hook is there, pass {_untracked()}, or register the hook before training",
         )
-
-    def _mark_reassigned(self, changes: Sequence[Change], records: Sequence[Record]) -> list[Record]:
-        """Mark the loop's own variables as optional while they have a new iterator after each step that is examined."""
-        names = set[str]()
-        for change, record in zip(changes, records, strict=True):
-            if not change.is_new_variable or record.problem != ITERATOR:
-                continue
-            iterator, num_commits, _ = self._reassigned.pop(change.name, (None, 0, None))
-            is_reassigned = iterator and (iterator() is not change.value or num_commits == self.num_commits)
-            if is_reassigned or self.num_commits <= 1:
-                read = partial(change.entry.value.get, change.key)
-                self._reassigned[change.name] = _reference(change.value), self.num_commits, read
-                names.add(change.name)
-        return [record._replace(is_optional=True) if record.name in names else record for record in records]
 
     def _is_copied_in_steps(self, entry: Entry) -> bool:
         """Return whether `open_step` should copy an object that has changed."""
@@ -429,48 +414,6 @@ class StateTracker:
                 summary[name] = ["" if may_differ else digest, type(change.value).__name__, is_new, record.is_optional]
         return summary
 
-    def _report_unrestorable(self, recorded: Recorded, earlier: Mapping[str, str]) -> None:
-        optional, self._optional = self._optional, {}
-        for change, record in recorded:
-            name = record.name
-            is_edited = False
-            if change.entry.kind in (Kind.ARRAY, Kind.GENERATOR):
-                self._report_native_state(change)
-            if record.problem and record.is_optional and change.action == "set":
-                self._optional[name] = _reference(change.value)
-                is_kept = name in optional and optional[name]() is change.value
-                is_edited = is_kept and earlier.get(name) != self._digests[name]  # instead of being made anew
-            if record.problem and (is_edited or not record.is_optional):
-                self._report_problem(change, record)
-        self.report(
-            self.program.frames.new_modules(),
-            "warning: the module {} was imported during training, so its variables aren't saved. If training changes "
-            "them, import it before the loop",
-        )
-
-    def _report_native_state(self, change: Change) -> None:
-        """Name a library's object, such as a simulator, whose numbers change and which has parts that can't be read."""
-        owner = self.program.library_owner(change)
-        if not owner or self.program.has_state_dict(change):
-            return
-        parts = (part for each in owner.contents.values() for part in (each[:1] if type(each) is list else [each]))
-        if any(map(is_native_or_process, parts)):
-            self.report(
-                [owner.name],
-                "warning: {} has changed, and may keep state in native code or in other processes, which a restart "
-                "can't restore. If training depends on it, reset it with a seed that follows from the step number",
-            )
-
-    def _report_problem(self, change: Change, record: Record) -> None:
-        is_recreated = record.name in self.recreated | self._recreated_in_epoch and record.problem != ITERATOR
-        if not (is_recreated or self.program.has_state_dict(change)):
-            self.report(
-                [record.name],
-                f"warning: {{}} has changed, but {record.problem}, which a restart can't restore. If training depends "
-                "on it, create it before training, derive it from the step or epoch number, or use plain values and "
-                "tensors",
-            )
-
     def compare(self, summaries: Sequence[Mapping[str, Any]], between: str = "groups") -> None:
         """Name the values that differ between groups or ranks, and stop tracking those that belong to a process."""
         complete = [each for each in summaries if len(each) < _MAX_COMPARED]
@@ -496,17 +439,39 @@ class StateTracker:
     # Restoring -------------------------------------------------------------------------------------
 
     def load(self, stored: StoredState) -> None:
-        """Read a state's tracked values, for `restore`. All ranks call this together."""
+        """Read a state's tracked values, for `restore`. All ranks call this together.
+
+        Raises:
+            UserError: The state lacks a lost value.
+        """
         if self.program.initial.roots and not self.loaded:  # this process keeps its hooks, and so their flags
             self._hook_flags.examine(self.program.changes())
         functions = [frame.f_code.co_name for frame in user_frames(self.program.scope)]
         self.loaded = state = TrackedState.read(stored, self._objects.parameters().values(), functions)
+        self.starts_afresh |= state.allows_lost
+        self._check_lost(state.lost)
         self._epoch_starts = dict(state.epoch_starts)
         self._guards = dict(state.guards)
         self._digests = {record.name: record.digest() for record in state.records}
         self.summary = None
         self.program.ignored |= state.ignored
         self.main.on_load(state.main_names, state.hidden_names)
+
+    def check_missing(self) -> None:
+        """Check at the end of training that the caches of an earlier process have come back.
+
+        Raises:
+            UserError: One hasn't, so it was state, which the rest of the script may need.
+        """
+        self._check_lost(dict.fromkeys(sorted(self.lost.missing), _NOT_REMADE))
+
+    def _check_lost(self, problems: Mapping[str, str]) -> None:
+        """Reject a loaded state that lacks some values, unless the user has allowed that, or has excluded them."""
+        problems = {name: problem for name, problem in problems.items() if self.program.is_tracked(name)}
+        if problems and not self.starts_afresh:
+            remedy = describe_remedy(remedies.allow_change([LOST_VALUES]))
+            raise UserError(f"the run can't continue as it would have: {describe_lost(problems)}. {remedy}")
+        self.report(problems, "notice: {} couldn't be stored, and starts afresh")
 
     def restored_library_names(self) -> list[str]:
         """Return the names of the loaded values that belong to objects of installed packages, until the next commit."""
@@ -542,7 +507,10 @@ class StateTracker:
         made = {change.name for change in program.changes()} if state.guards else ()
         flags = [flag for flag, guarded in state.guards.items() if guarded not in made]
         records = [record for record in state.records if record.name not in flags and program.is_tracked(record.name)]
-        self._unrestored = [record for record in program.apply(records, state.roots) if not record.is_optional]
+        failed = program.apply(records, state.roots)
+        self._unrestored = [record.name for record in failed if not (record.is_optional or record.problem)]
+        applied = {record.name for record in records} - {record.name for record in failed}
+        self.lost.missing = {*state.expected_names} - applied
         self._start_times.restore(state.start_times, changed={record.name for record in state.records})
         self.report(withheld := _withheld_names(state), _WITHHELD)
         self.report(sorted(program.lacking_secrets.difference(withheld)), _LACKING_SECRET)
@@ -584,10 +552,6 @@ def _within_budget(changes: Sequence[Change], records: Sequence[Record]) -> list
             kept.append(change)
             budget -= size
     return kept
-
-
-def _reference(value: Any) -> Callable[[], Any]:
-    return weakref.ref(value) if type(value).__weakrefoffset__ else lambda: value
 
 
 def _is_set_up_with(change: Change, function: Change) -> bool:

@@ -177,7 +177,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 register_optimizer_step_post_hook(count)
 """
     code, out = launch(tmp_path, counting + SCRIPTS[name][0], "--data-parallel=1", "--checkpoint.store=store")
-    assert code == EXIT_OK and "fault-tolerant" in out and "also saving" in out, out
+    assert code == EXIT_OK and "fault-tolerant" in out and "also saving" not in out, out
     assert not re.search("lighthouse|survive", out), out
 
 

@@ -1,0 +1,48 @@
+"""Incomplete checkpoints, which lack a value that the program needs, and where a resume goes instead.
+
+The newest complete checkpoint is kept beside the newer incomplete ones. Uses no clock and no I/O.
+"""
+
+import math
+from collections.abc import Collection, Mapping
+
+from outlast.core.run_dir.run_identity import Metadata
+
+LOST = "lost"
+"""The metadata key that marks an incomplete checkpoint. Its value is a clause that says what is missing."""
+STEP_S = "step_s"
+"""The metadata key of the seconds that a step has taken before an incomplete checkpoint. A run's last checkpoint
+lacks it, so that a finished run isn't trained again."""
+LOST_VALUES = "lost_values"
+"""The entry of `checkpoint.allow_change` with which the values that can't be stored start afresh at each resume."""
+MAX_REPEATED_S = 30 * 60.0
+"""The most training that a resume repeats in order to start from a complete checkpoint."""
+
+
+def newest_complete_step(checkpoints: Mapping[int, Metadata]) -> int | None:
+    """Return the step of the newest complete checkpoint, given the metadata of all by step."""
+    return max((step for step, metadata in checkpoints.items() if not metadata.get(LOST)), default=None)
+
+
+def resume_step(checkpoints: Mapping[int, Metadata], allow_change: Collection[str] = ()) -> int:
+    """Return the step from which a run resumes, or 0. The program rejects that checkpoint if it is incomplete."""
+    newest = max(checkpoints, default=0)
+    complete = newest_complete_step(checkpoints)
+    if complete is None or complete == newest or LOST_VALUES in allow_change:
+        return newest
+    repeated_s = (newest - complete) * checkpoints[newest].get(STEP_S, math.inf)
+    return complete if repeated_s <= MAX_REPEATED_S else newest
+
+
+def skipped_steps(checkpoints: Mapping[int, Metadata], allow_change: Collection[str]) -> dict[int, str]:
+    """Return the steps of the incomplete checkpoints that a resume skips, with what each lacks."""
+    resumed = resume_step(checkpoints, allow_change)
+    return {step: checkpoints[step][LOST] for step in sorted(checkpoints) if step > resumed}
+
+
+def describe_remedy(flag: str) -> str:
+    """Return the sentence with which each message about a lost value ends, given the spelling of `LOST_VALUES`."""
+    return (
+        "Create such a value before training, or derive it from the step number. To continue from the newest "
+        f"checkpoint anyway, with the value starting afresh at each resume, pass {flag}"
+    )

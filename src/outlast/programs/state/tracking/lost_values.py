@@ -1,0 +1,224 @@
+"""Decides which of the values that can't be stored are *lost*: training has changed them, and reads them again.
+
+Python doesn't show when an attribute is read. So a value that can't be stored counts as lost unless it is one of these:
+
+- It belongs to the process, as a file does, or a library makes it on demand. `Record.is_optional` says so.
+- It is in a variable that the script assigns before it reads it again.
+- A restarted process makes it too, in every step or in code that it repeats on its way back.
+- It is the only value that its place has ever had, as that of a cache is.
+
+A cache is only *expected* to come back, so a resumed run doesn't finish unless it has. See `LostValues.missing`.
+"""
+
+import weakref
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from outlast.programs.state.tracking.objects import MISSING, Kind, is_native_or_process
+from outlast.programs.state.tracking.ownership import summarize
+from outlast.programs.state.tracking.program import TrackedProgram
+from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record
+from outlast.programs.state.tracking.snapshot import Change, Entry, Snapshot, is_exhausted, member
+from outlast.utils.messages.formatting import join_some
+
+_NATIVE_STATE = "keeps state in native code or in other processes"
+_LATE_MODULE = "is in a module that was imported during training"
+_MAX_DESCRIBED = 3
+
+
+@dataclass
+class _Slot:
+    """A variable, an attribute or an item that has held a value which can't be stored.
+
+    Attributes:
+        owner: The object that has it.
+        key: Its key in that object.
+        value: Returns the value that it had when it was last read.
+        digest: A hash of that value's storable parts when it was first examined.
+        is_optional: See `Record`.
+        num_values: How many values it has been seen to have, including one from before training.
+        is_renewed: Whether each step has given it a new value, or None until a step has been observed.
+        remade_at_depth: The depth of the loop before which repeated code has made its value, if any has.
+    """
+
+    owner: Entry
+    key: Any
+    value: Callable[[], Any]
+    digest: str | None = None
+    is_optional: bool = False
+    num_values: int = 0
+    is_renewed: bool | None = None
+    remade_at_depth: int | None = None
+
+    @classmethod
+    def of(cls, change: Change) -> "_Slot":
+        """Return the place that a change has assigned to, before that change."""
+        was_empty = change.old is None or change.old is MISSING
+        return cls(change.entry, change.key, lambda: None, num_values=0 if was_empty else 1)
+
+    def update(self, value: Any) -> bool:
+        """Note the present value, and return whether it is another than before."""
+        if value is self.value():
+            return False
+        self.value = _reference(value)
+        self.digest = self.remade_at_depth = None
+        self.num_values += 1
+        return True
+
+
+class LostValues:
+    """Finds the lost values of a program.
+
+    Args:
+        program: The program.
+
+    Attributes:
+        problems: The name of each lost value -> a clause that says why, as of the last examination.
+        expected: The names of the values that can't be stored, and that are taken for caches.
+        missing: Those of an earlier process that this one hasn't made, as of the last examination.
+    """
+
+    def __init__(self, program: TrackedProgram) -> None:
+        self._program = program
+        self.problems = dict[str, str]()
+        self.expected = list[str]()
+        self.missing = set[str]()
+        self._slots = dict[str, _Slot]()
+        self._late_modules = list[Snapshot]()
+        self._out_of_sight = dict[str, str]()
+
+    def add(self, name: str, problem: str) -> None:
+        """Count a value as lost from now on, although no examination shows it."""
+        self._out_of_sight[name] = problem
+
+    def on_commit(self) -> None:
+        """Note that a step has ended."""
+        watched = [slot for slot in self._slots.values() if not slot.is_optional and slot.is_renewed is not False]
+        for slot, value in self._read(watched):
+            slot.is_renewed = slot.update(value) or is_exhausted(value)
+
+    def before_repeated_code(self) -> None:
+        """Note that an outer loop begins a pass. A restarted process repeats the code from here to the next loop."""
+        for slot, value in self._read(self._slots.values()):
+            slot.update(value)
+
+    def after_repeated_code(self, depth: int, is_first_pass: bool) -> None:
+        """Note that the next loop is entered, which has a given depth."""
+        if is_first_pass:  # no examination has found the slots yet
+            assigned = [change for change in self._program.changes() if change.action == "set"]
+            for change, record in zip(assigned, self._program.write(assigned), strict=True):
+                if _needs_slot(change, record):
+                    self._slots.setdefault(record.name, _Slot.of(change))
+        for slot, value in self._read(self._slots.values()):
+            if slot.update(value):
+                slot.remade_at_depth = depth
+            elif slot.remade_at_depth == depth:
+                slot.remade_at_depth = None
+
+    def examine(
+        self, changes: Sequence[Change], records: Sequence[Record], recreated: Collection[str], is_first_step: bool
+    ) -> list[Record]:
+        """Update the attributes, and return the records, in which the variables that need no restoring are optional.
+
+        Args:
+            changes: All changes since the loop began.
+            records: Their records.
+            recreated: The names that a trainer's start hooks assign, which every restarted process runs again.
+            is_first_step: Whether this process has made at most one step.
+        """
+        program = self._program
+        self.problems = self._out_of_sight | self._changes_in_late_modules()
+        self.expected = []
+        self.missing -= {record.name for record in records}
+        earlier_slots, self._slots = self._slots, {}
+        marked = list[Record]()
+        for change, record in zip(changes, records, strict=True):
+            if simulator := self._native_owner(change):
+                self.problems[simulator.name] = _NATIVE_STATE
+            is_recreated = record.name in recreated and record.problem != ITERATOR
+            if not record.problem or is_recreated or program.has_state_dict(change):
+                marked.append(record)
+            elif program.is_dead(change):
+                marked.append(record._replace(is_optional=True))
+            elif _needs_slot(change, record):
+                slot = earlier_slots.get(record.name) or _Slot.of(change)
+                self._slots[record.name] = slot
+                marked.append(self._examine_slot(slot, change, record, is_first_step))
+            else:
+                if not record.is_optional:
+                    self.problems[record.name] = record.problem
+                marked.append(record)
+        return marked
+
+    def _examine_slot(self, slot: _Slot, change: Change, record: Record, is_first_step: bool) -> Record:
+        slot.update(change.value)
+        slot.is_optional = record.is_optional
+        slot.digest = slot.digest or record.digest()
+        is_remade = slot.remade_at_depth is not None
+        if record.problem == ITERATOR:  # one that lasts longer than a step has a position, wherever it was made
+            is_made_again = slot.is_renewed or is_first_step
+            is_cache = False
+        else:
+            is_made_again = slot.is_renewed or is_remade or is_first_step
+            is_cache = slot.num_values == 1
+        # A resume restores the storable parts of a value only if the process has made it by then.
+        loses_edits = slot.digest != record.digest() and not is_remade
+        if loses_edits or not (is_made_again or is_cache or record.is_optional):
+            self.problems[record.name] = record.problem
+        elif change.is_new_variable:  # Python raises an exception if the script reads it before it is made
+            return record._replace(is_optional=True)
+        elif not (record.is_optional or slot.is_renewed or is_remade):
+            self.expected.append(record.name)
+        return record
+
+    def _native_owner(self, change: Change) -> Entry | None:
+        """Return the library's object whose numbers have changed, if it has parts that can't be read: a simulator."""
+        if change.entry.kind not in (Kind.ARRAY, Kind.GENERATOR):
+            return None
+        owner = self._program.library_owner(change)
+        if not owner or self._program.has_state_dict(change):
+            return None
+        parts = (part for each in owner.contents.values() for part in (each[:1] if type(each) is list else [each]))
+        return owner if any(map(is_native_or_process, parts)) else None
+
+    def _changes_in_late_modules(self) -> dict[str, str]:
+        """Return the problems of the program's own modules that a restart lacks when it restores the values."""
+        program = self._program
+        changes = Snapshot.changes_of(self._late_modules) if self._late_modules else []
+        new_modules = {f"module {name}": variables for name, variables in program.frames.new_modules().items()}
+        if new_modules:
+            self._late_modules.append(Snapshot(new_modules, program.scope, skipped=program.initial.entries))
+        return {change.name: _LATE_MODULE for change in changes if program.is_tracked(change.name)}
+
+    def _read(self, slots: Collection[_Slot]) -> list[tuple[_Slot, Any]]:
+        """Return some slots with their present values."""
+        if not slots:
+            return []
+        program = self._program
+        program.read_frames()
+        owners = {id(slot.owner): slot.owner for slot in slots}
+        views = {key: program.initial.view(owner.value, kind=owner.kind) for key, owner in owners.items()}
+        return [(slot, member(views[id(slot.owner)], slot.key)) for slot in slots]
+
+
+def describe_lost(problems: Mapping[str, str]) -> str:
+    """Return a clause about some lost values, or "" if there are none."""
+    names_by_problem = dict[str, list[str]]()
+    for name, problem in problems.items():
+        names_by_problem.setdefault(problem, []).append(name)
+    if not problems:
+        return ""
+    clauses = [f"{summarize(names)} ({problem})" for problem, names in names_by_problem.items()]
+    return f"training changes what can't be stored: {join_some(clauses, _MAX_DESCRIBED)}"
+
+
+def _needs_slot(change: Change, record: Record) -> bool:
+    """Return whether a change assigns a value that can't be stored, and whose history shows if it is lost."""
+    if record.is_optional and record.problem in (ITERATOR, SECRET):
+        return False
+    return change.action == "set" and bool(record.problem)
+
+
+def _reference(value: Any) -> Callable[[], Any]:
+    return weakref.ref(value) if type(value).__weakrefoffset__ else lambda: value

@@ -1,0 +1,78 @@
+"""What a launch does if its script has a value that can't be stored."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from cases import in_release
+from own_loops.forks import Script
+
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from tests.system.programs.loops.test_launch import SETUP, launch, plain_result, write
+
+NATIVE = """
+class Native:
+    def __init__(self, n): self.n = n
+    def __del__(self): pass  # so that it can't be stored
+"""
+LATE = """
+best, total = Native(0), 0
+for epoch in range(3):
+    for i, x in enumerate(loader):
+        update(x)
+        total += 1
+        if (epoch, i) == (1, 2):
+            best = Native(1)
+        fault((epoch, i) == (2, 1), number=signal.SIGTERM)
+    with open("log", "a") as log:
+        print(epoch, open("last").read() if epoch else "", file=log)
+    with open("last", "w") as last:
+        last.write(str(total))
+finish(model, best.n, open("log").read())
+"""
+
+
+@pytest.mark.parametrize("host", ["new", *in_release("host")])
+def test_a_resume_returns_to_the_last_complete_checkpoint_and_its_files(tmp_path: Path, host: str) -> None:
+    write(tmp_path, NATIVE + LATE)
+    options = (f"--checkpoint.store={tmp_path / 'store'}", "--checkpoint.keep_latest_k=1")
+    code, out = launch(tmp_path, *options)
+    assert code == EXIT_STOPPED and out.count("warning") == 1 and "A restart returns to step 8" in out, out
+    assert "also saving" not in out
+    assert any("also saving" in log.read_text() for log in (tmp_path / "host" / "run" / "logs").rglob("*.log"))
+    if host == "new":
+        shutil.rmtree(tmp_path / "host")
+    code, out = launch(tmp_path, *options, host=host)
+    assert code == EXIT_OK and "skipping the incomplete checkpoint of step 14" in out, out
+    assert "resumed from step 8" in out
+    assert (tmp_path / host / "result").read_text() == plain_result(tmp_path)
+
+
+def test_the_flag_lets_a_value_start_afresh_at_every_resume(tmp_path: Path) -> None:
+    loop = "scale = Native(1)\nfor step in range(12):\n    update(torch.randn(4, 4) * scale.n)\n    stepped()\n"
+    loop += "    if step % 3 == 0:\n        scale = Native(scale.n * 2)\nfinish(model)"
+    script = Script(tmp_path, SETUP + NATIVE + loop)
+    outcome = script.run(3)
+    assert outcome.code == EXIT_REFUSED and "scale (holds an object of type Native)" in outcome.output
+    assert (
+        script.run(3, fault_after=5, stops=True, **{"checkpoint.allow_change": ("lost_values",)}).code == EXIT_STOPPED
+    )
+    outcome = script.run(3)
+    assert outcome.code == EXIT_OK and "not bitwise" in outcome.output, outcome.output
+
+
+def test_an_object_that_the_start_of_each_epoch_makes_is_no_loss(tmp_path: Path) -> None:
+    loop = """
+meter = Native(0)
+for epoch in range(3):
+    meter = Native(1)
+    for x in loader:
+        update(x * meter.n)
+        meter.n += 1
+        stepped()
+finish(model, meter.n)
+"""
+    script = Script(tmp_path, SETUP + NATIVE + loop)
+    outcomes = [script.run(fault_after=4), script.run(fault_after=6, stops=True), script.run()]
+    assert outcomes[-1].result == script.expected, outcomes
+    assert not any("warning" in each.output or "skipping" in each.output for each in outcomes), outcomes
