@@ -28,6 +28,7 @@ from outlast.core.run_dir.run_identity import (
     NUMERICS_KEY,
     SAMPLE_ORDER_ENTRIES,
     SEMI_SYNC_METHOD,
+    Metadata,
     describe_differences,
     differences,
     display_name,
@@ -235,7 +236,7 @@ def complete_steps(run_dir: str | Path, damaged: Collection[int]) -> Iterator[in
     return (step for step in checkpoint_steps(run_dir) if step not in damaged and is_complete(run_dir, step))
 
 
-def usable_checkpoints(run_dir: str | Path, damaged: Collection[int] = ()) -> dict[int, dict[str, Any]]:
+def usable_checkpoints(run_dir: str | Path, damaged: Collection[int] = ()) -> dict[int, Metadata]:
     """Return step -> metadata of the checkpoints whose files have the right sizes, and that weren't rolled back."""
     rollbacks = rollback_log.read_all(run_dir)
     found = {step: read_metadata(run_dir, step) for step in complete_steps(run_dir, damaged)}
