@@ -7,7 +7,7 @@ import sys
 import time
 import traceback
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from dataclasses import astuple, dataclass
 from pathlib import Path
@@ -21,11 +21,14 @@ from outlast.config.context.loop_plan import LoopSite
 from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import Settings, with_values
 from outlast.config.sources.precedence import Origin
+from outlast.config.sources.script_options import ScriptOptions
 from outlast.launch.rank.unmodified.plain_loop import reject
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.loops.discovery import LoopFinder
 from outlast.programs.loops.instrumentation import instrumenting
 from outlast.programs.loops.runtime import LoopRuntime
+from outlast.programs.state.tracking.ownership import is_listed
+from outlast.programs.state.tracking.program import TrackedProgram
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.forking import fork
 from outlast.utils.user_program import Program
@@ -48,10 +51,10 @@ class Noisy(torch.utils.data.Dataset):
     def __len__(self): return len(self.rows)
     def __getitem__(self, i): return self.rows[i] + 0.1 * torch.randn(4) * random.random()
 
-def stepped():
-    '''Count an update, and cause the fault that FAULT_AFTER asks for, by the number of this process's updates.'''
+def stepped(number=None):
+    '''Count an update, and cause a fault after FAULT_AFTER of this process's, or in the run's update FAULT_AT.'''
     os.environ["UPDATES"] = str(int(os.environ.get("UPDATES", 0)) + 1)
-    if os.environ["UPDATES"] == os.environ.get("FAULT_AFTER"):
+    if os.environ["UPDATES"] == os.environ.get("FAULT_AFTER") or str(number) == os.environ.get("FAULT_AT"):
         os.kill(os.getpid(), signal.SIGTERM) if os.environ.get("STOPS") else os._exit({KILLED})
 
 def finish(*values):
@@ -80,7 +83,10 @@ class Script:
 
     Attributes:
         expected: What the plain script passes to `finish`.
+        plain_output: What it prints.
         nest: Its loops.
+        hidden: The variables that the tracker overlooks in later processes, without knowing that it does.
+        is_checked: Whether those processes check their resumes.
     """
 
     def __init__(self, directory: Path, text: str) -> None:
@@ -91,6 +97,9 @@ class Script:
         plain = self._fork(directory / "plain", lambda _: None)
         assert plain.code == 0 and plain.result, plain.output
         self.expected = plain.result
+        self.plain_output = plain.output
+        self.hidden: list[str] = []
+        self.is_checked = True
         found = self._fork(directory / "found", _find_nest)
         assert found.code == 0, found.output
         self.nest = tuple(LoopSite(*site) for site in json.loads((directory / "found" / "nest").read_text()))
@@ -99,7 +108,9 @@ class Script:
         """Replace the script."""
         self.file.write_text(PRELUDE + text)
 
-    def run(self, interval: int = 1, fault_after: int = 0, stops: bool = False, **settings: Any) -> Outcome:
+    def run(
+        self, interval: int = 1, fault_after: int = 0, stops: bool = False, *, fault_at: int = 0, **settings: Any
+    ) -> Outcome:
         """Start or resume the run in a new process, which may be killed or stopped in one of its updates.
 
         Like a launcher, this starts another process if that asks for one.
@@ -109,10 +120,16 @@ class Script:
         values["checkpoint.async_mode"] = "disabled"
 
         def prepare(stack: ExitStack) -> None:
-            os.environ |= {"FAULT_AFTER": str(fault_after), "STOPS": "1" * stops}
+            os.environ |= {"FAULT_AFTER": str(fault_after), "FAULT_AT": str(fault_at), "STOPS": "1" * stops}
             config = with_values(Settings(), values)
             origins = dict.fromkeys(values, Origin.FLAG)
-            launch_context.plan = RankPlan(config, uuid.uuid4().hex[:8], origins=origins, launched_at=launched_at)
+            options = ScriptOptions(survive=None if self.is_checked else "check=false")
+            incarnation = uuid.uuid4().hex[:8]
+            launch_context.plan = RankPlan(
+                config, incarnation, options=options, origins=origins, launched_at=launched_at
+            )
+            if self.hidden:
+                _hide(self.hidden)
             launch_context.start_again = lambda: os._exit(_STARTS_AGAIN)
             stack.enter_context((loaders := LoaderPositions()).installed())
             stack.enter_context(instrumenting([self.nest], LoopRuntime([self.nest], loaders), reject))
@@ -148,6 +165,12 @@ class Script:
             traceback.print_exc()
             return 1
         return 0
+
+
+def _hide(variables: Collection[str]) -> None:
+    """Make this process's tracker overlook some variables. Unlike `--untracked`, this tells nothing else of them."""
+    is_tracked = TrackedProgram.is_tracked
+    TrackedProgram.is_tracked = lambda self, name: is_tracked(self, name) and not is_listed(name, variables)
 
 
 def _find_nest(stack: ExitStack) -> None:

@@ -1,15 +1,18 @@
 """Writes training scripts from a seed, by combining the shapes that public programs have."""
 
 import random
+from collections.abc import Iterable, Sequence
 from textwrap import indent
 
+from own_loops.kinds import LOADERS, SOURCES, STATES, Kind
+
 OUTER_LOOPS = (
-    "for epoch in range(3):\n{body}",
-    "for epoch, rate in enumerate([0.5, 0.2, 0.1]):\n{body}\n    history.append(rate)",
-    "for epoch in itertools.count():\n{body}\n    if epoch == 2:\n        break",
-    "epoch = -1\nwhile (epoch := epoch + 1) < 3:\n{body}\nelse:\n    history.append('complete')",
-    "for stage in range(2):\n  for epoch in range(2 * stage, 2 * stage + 1 + stage):\n{body}",
-    "for epoch in range(9):\n{body}\n    if epoch == 2:\n        return len(history), model",
+    "for epoch in range({epochs}):\n{body}",
+    "for epoch, rate in enumerate([0.5 / (1 + n) for n in range({epochs})]):\n{body}\n    history.append(rate)",
+    "for epoch in itertools.count():\n{body}\n    if epoch + 1 == {epochs}:\n        break",
+    "epoch = -1\nwhile (epoch := epoch + 1) < {epochs}:\n{body}\nelse:\n    history.append('complete')",
+    "for stage in range(2):\n  for epoch in range(stage, {epochs} if stage else 1):\n{body}",
+    "for epoch in range(99):\n{body}\n    if epoch + 1 == {epochs}:\n        return len(history), model, {results}",
 )
 INNER_LOOPS = (
     "for x in loader:\n{body}",
@@ -24,14 +27,18 @@ INNER_LOOPS = (
     "for x in loader:\n  for _ in range(2):\n{body}",
 )
 UPDATES = (
-    "optimizer.zero_grad()\nloss = model(x).square().mean()\nloss.backward()\n{step}",
-    "for half in x.split(2):\n    (loss := model(half).square().mean() / 2).backward()\n{step}\noptimizer.zero_grad()",
-    "(loss := model(x).square().mean()).backward()\n{step}\nfor p in model.parameters():\n    p.grad *= 0.5",
-    "(loss := model(x).square().mean()).backward()\nstate.batches += 1\nif state.batches % 2:\n{indented_step}\n"
-    "    optimizer.zero_grad(set_to_none=False)",
-    "loss = (model(x) - state.hidden).square().mean()\nstate.hidden = loss.detach() / 2\nloss.backward()\n{step}\n"
-    "model.zero_grad()",
+    "optimizer.zero_grad()\nloss = (model(x) - target).square().mean()\nloss.backward()\n{step}",
+    "for half in x.split(2):\n    (loss := (model(half) - target).square().mean() / 2).backward()\n{step}\n"
+    "optimizer.zero_grad()",
+    "(loss := (model(x) - target).square().mean()).backward()\n{step}\nfor p in model.parameters():\n"
+    "    if p.grad is not None:\n        p.grad *= 0.5",
+    "(loss := (model(x) - target).square().mean()).backward()\nstate.batches += 1\nif state.batches % 2:\n"
+    "{indented_step}\n    optimizer.zero_grad(set_to_none=False)",
+    "loss = (model(x) - target - state.hidden).square().mean()\nstate.hidden = loss.detach().tanh()\nloss.backward()\n"
+    "{step}\nmodel.zero_grad()",
 )
+USES = ("target += np.sin({}).item()", "x = x + np.sin({}).item() * rows[:4]")
+"""How a step depends on a kind's value: through its loss alone, or through its batch. The sine keeps it bounded."""
 STEPS = (
     "optimizer.step()",
     "optimizer.step()\nscheduler.step()",
@@ -57,6 +64,14 @@ EPOCH_ENDS = (
 SETUP = """
 class State:
     batches, hidden, score, best, generator = 0, 0.0, 1e9, None, np.random.default_rng(5)
+    updates = 0
+
+def report(epoch, loss):
+    assert loss.isfinite()  # weights that are NaN would equal any other run's
+    state.updates += 1
+    weights = hashlib.sha256(repr([p.tolist() for p in model.parameters()]).encode()).hexdigest()
+    print(f"update {{state.updates}} in epoch {{epoch}}: {{loss.item()}} {{weights[:8]}}")
+    stepped(state.updates)
 
 def forever(loader):
     while True:
@@ -74,29 +89,63 @@ average = copy.deepcopy(model).requires_grad_(False)
 optimizer = torch.optim.{optimizer}
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 loader = DataLoader(Noisy(12), 4, shuffle=True)
+{loader}
 batches = forever(loader)
 """
-END = "finish(model, average, state.best, history, *(returned or ()))\n"
+END = "finish(model, average, state.best, history, *returned)\n"
+NUM_STATES = 3
 
 
-def generate(seed: int) -> str:
-    """Return a script that follows `forks.PRELUDE`. Consecutive seeds go through all loops and updates."""
+def choose_kinds(seed: int) -> list[Kind]:
+    """Return a loader, another source of data, and some kinds of state. Consecutive seeds go through all of them."""
+    loaders, sources, states = ([*table.values()] for table in (LOADERS, SOURCES, STATES))
+    # Each pass through the states has another order, so that all pairs of them meet.
+    number, position = divmod(seed * NUM_STATES, len(states))
+    if number:
+        random.Random(number).shuffle(states)
+    return [loaders[seed % len(loaders)], sources[seed % len(sources)], *states[position : position + NUM_STATES]]
+
+
+def generate(seed: int, kinds: Sequence[Kind] = (), epochs: int = 3) -> str:
+    """Return a script that follows `forks.PRELUDE`, and prints a line for each update.
+
+    Consecutive seeds go through all loops and updates. The kinds' variables are global, or those of a function.
+    """
     choose = random.Random(seed).choice
-    step = f"{choose(STEPS)}\nstepped()"
+    loader = "\n".join(kind.setup for kind in kinds if kind in LOADERS.values())
+    setup = _lines(kind.setup for kind in kinds if kind not in LOADERS.values())
+    results = f"[{', '.join(kind.result for kind in kinds)}]"
+    variables = ", ".join(name for kind in kinds for name in kind.variables)
+    outer = OUTER_LOOPS[seed % len(OUTER_LOOPS)]
+    has_main = "return" in outer or choose([True, False])
+    is_local = has_main and choose([True, False])
+    declaration = f"{'nonlocal' if is_local else 'global'} {variables}" if variables else ""
+
+    step = f"{choose(STEPS)}\nreport(epoch, loss)"
     update = UPDATES[seed % len(UPDATES)].format(step=step, indented_step=_indented(step))
-    inner = INNER_LOOPS[seed % len(INNER_LOOPS)].format(body=_indented(f"{update}\ntotal += loss.item()"))
-    epoch = f"total = 0.0\n{inner}\nhistory.append(total)"
-    functions = ""
+    uses = [choose(USES).format(kind.value) for kind in kinds if kind.value]
+    batch = _lines(["target = 0.0", *(kind.step for kind in kinds), *uses, update, "total += loss.item()"])
+    epoch = f"total = 0.0\n{INNER_LOOPS[seed % len(INNER_LOOPS)].format(body=_indented(batch))}\nhistory.append(total)"
     if choose([True, False]):
-        functions = f"def train(model, loader, epoch):\n{_indented(epoch)}\n"
+        setup = _lines([setup, _function("train(model, loader, epoch)", [declaration, epoch])])
         epoch = "train(model, loader, epoch)"
-    body = f"{choose(EPOCH_STARTS)}\n{epoch}\n{choose(EPOCH_ENDS)}"
-    outer = OUTER_LOOPS[seed % len(OUTER_LOOPS)].format(body=_indented(body))
-    if "return" in outer or choose([True, False]):
-        outer = f"def main():\n{_indented(outer)}\nreturned = main()"
+    body = _lines([*(kind.epoch for kind in kinds), choose(EPOCH_STARTS), epoch, choose(EPOCH_ENDS)])
+    loops = outer.format(body=_indented(body), epochs=epochs, results=results)
+
+    if has_main:
+        main = ["global loader, optimizer, scheduler", setup if is_local else declaration, loops, f"return {results}"]
+        program = ["" if is_local else setup, _function("main()", main), "returned = main()"]
     else:
-        outer += "\nreturned = None"
-    return f"{SETUP.format(optimizer=choose(OPTIMIZERS))}{functions}{outer}\n{END}"
+        program = [setup, loops, f"returned = {results}"]
+    return _lines([SETUP.format(optimizer=choose(OPTIMIZERS), loader=loader), *program, END])
+
+
+def _function(signature: str, body: Iterable[str]) -> str:
+    return f"def {signature}:\n{_indented(_lines(body))}"
+
+
+def _lines(parts: Iterable[str]) -> str:
+    return "\n".join(part for part in parts if part)
 
 
 def _indented(text: str) -> str:
