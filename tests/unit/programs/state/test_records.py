@@ -233,6 +233,12 @@ def test_any_array_comes_back(value: np.ndarray) -> None:
     assert (type(result), result.dtype, repr(result.tolist())) == (type(value), value.dtype, repr(value.tolist()))
 
 
+def test_a_new_object_keeps_its_numpy_dtypes() -> None:
+    dtypes = [np.float32, np.bool_, np.dtype("f8"), np.dtype(">i2"), np.dtype("U3"), np.dtype("M8[s]")]
+    result = restarted(SimpleNamespace(), lambda program: setattr(program, "row", Row(dtypes)))
+    assert repr(result.row.score) == repr(dtypes)
+
+
 class Guarded:
     def __init__(self) -> None:
         self.lock = threading.Lock()

@@ -167,6 +167,18 @@ def _decode_array(reader: Reader, place: Place, tensor: Any) -> np.ndarray:
     return place.present if place.is_free and is_equal_array(place.present, value) else value
 
 
+def encode_dtype(dtype: np.dtype) -> list[Any]:
+    """Encode a NumPy dtype that its type string describes, as one with fields isn't."""
+    if np.dtype(dtype.str) != dtype:
+        raise UnsupportedValue
+    return ["numpy dtype", dtype.str]
+
+
+@_decodes("numpy dtype")
+def _decode_dtype(_: Reader, __: Place, text: str) -> np.dtype:
+    return np.dtype(text)
+
+
 def encode_array_by_parts(writer: Writer, value: np.ndarray) -> list[Any]:
     """Encode a NumPy array that has a mask, fields or objects."""
     if isinstance(value, np.ma.MaskedArray):
@@ -382,7 +394,11 @@ def encode_code(writer: Writer, value: Any) -> list[Any]:
 
 
 def _find_named_class(definitions: Definitions, name: str) -> type:
-    return find_class(name, object, lambda cls: definitions.may_name(cls.__module__) or cls in FACTORIES.values())
+    def may_name(cls: type) -> bool:
+        is_element_type = cls.__module__ == "numpy" and issubclass(cls, np.generic)
+        return definitions.may_name(cls.__module__) or cls in FACTORIES.values() or is_element_type
+
+    return find_class(name, object, may_name)
 
 
 @_decodes("class name")

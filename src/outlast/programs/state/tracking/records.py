@@ -370,6 +370,8 @@ class RecordWriter(_References, Encoder):
             return self._array(value)
         if cls is weakref.ref and isinstance(value(), Tensor):
             return record_types.encode_weakref(self, value)
+        if issubclass(cls, np.dtype):
+            return record_types.encode_dtype(value)
         if cls is TemporaryDirectory:
             return record_types.encode_temporary_directory(value)
         if value is self._cell:
