@@ -18,6 +18,8 @@ SHORT_PASS_S = 2.0
 """A loop with a longer pass always gets moments, because a stop couldn't wait for its next."""
 MAX_UNRECORDED_STEPS = 100
 """The most steps between two passes with moments, in which checkpoints by time can be written."""
+MIN_SHORT_PASSES = 3
+"""How many short passes a loop must have made before one lacks moments. A warm-up may precede a stage of hours."""
 _BEFORE_TRAINING = 0
 """The number of the first moment, at which every process has the same values anyway."""
 
@@ -28,6 +30,7 @@ class PassLengths:
 
     began_at: float
     began_at_step: int
+    num_passes: int = 0
     seconds: float = 0.0
     steps: int | None = None
 
@@ -35,6 +38,7 @@ class PassLengths:
         """Note that a pass has ended, and another begins."""
         self.seconds = max(self.seconds, now - self.began_at)
         self.steps = max(self.steps or 0, step - self.began_at_step)
+        self.num_passes += 1
         self.began_at = now
         self.began_at_step = step
 
@@ -68,7 +72,10 @@ class Moments:
             self._lengths[depth].begin_pass(time.monotonic(), step)
         else:
             self._lengths[depth] = PassLengths(time.monotonic(), step)
-        return self._lengths[depth].may_hold_checkpoint(interval)
+        lengths = self._lengths[depth]
+        if lengths.num_passes < MIN_SHORT_PASSES and lengths.seconds <= SHORT_PASS_S:
+            return True
+        return lengths.may_hold_checkpoint(interval)
 
     def record(self, kept: Collection[int]) -> int:
         """Record a moment, and return its number. Forget all earlier ones but some."""

@@ -232,9 +232,16 @@ def test_a_stop_in_a_short_pass_without_moments_waits_for_the_next(tmp_path: Pat
     script = Script(
         tmp_path, f"{SETUP}\nfor x in loader:\n    for critic in range(3):\n        update(x)\nfinish(model)"
     )
-    assert script.run(100, fault_after=7, stops=True).code == EXIT_STOPPED
+    assert script.run(100, fault_after=10, stops=True).code == EXIT_STOPPED
     checkpoint = newest(script.run_dir)
-    assert checkpoint and checkpoint.step == 10
+    assert checkpoint and checkpoint.step == 13
+    assert script.run(100).result == script.expected
+
+
+def test_a_long_stage_after_a_short_warm_up_can_be_stopped(tmp_path: Path) -> None:
+    loops = "for num_steps in (2, 40):\n    for step in range(num_steps):\n        update(torch.randn(4, 4))"
+    script = Script(tmp_path, f"{SETUP}\n{loops}\nfinish(model)")
+    assert script.run(100, fault_after=10, stops=True).code == EXIT_STOPPED
     assert script.run(100).result == script.expected
 
 
