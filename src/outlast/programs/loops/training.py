@@ -71,6 +71,8 @@ class ScriptTraining:
         self.returned = dict[str, Any]()
         self._header_ids = dict[int, int]()
         """By depth, the id of what each loop's header has last given, if a restarted process makes that anew."""
+        self._has_skipped_search = False
+        """Whether the script may have made iterators since `IteratorPositions.find` was last called."""
         self._used_headers = WeakIdKeyDictionary()
         self._until_next_loop = ExitStack()
         self._muted_output = MutedOutput()
@@ -170,6 +172,7 @@ class ScriptTraining:
             self._iterators.find()
             self._tracker.lost.after_repeated_code(depth, is_first_pass=not self._tracker.num_commits)
             self._tracker.program.frames.release_values()
+        self._has_skipped_search = not self.cursor.is_resumable
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
         self._header_ids[depth] = 0 if is_shared else id(iterable)
         items = self._loaders.iterate(depth, iterable)
@@ -190,6 +193,9 @@ class ScriptTraining:
 
     def _restores_iterator(self, value: Any) -> bool:
         """Return whether a resume moves an iterator to its position, so that the tracker needn't warn of it."""
+        if self._has_skipped_search:  # a short pass does that for speed, but its iterators are like any other pass's
+            self._has_skipped_search = False
+            self._iterators.find()
         return (
             id(value) in self._header_ids.values() or self._loaders.restores(value) or self._iterators.restores(value)
         )

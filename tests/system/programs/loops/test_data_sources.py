@@ -143,6 +143,13 @@ finish(model)
     finish_after_faults(Script(tmp_path, text))
 
 
+def test_a_generator_that_is_made_in_an_epoch_without_a_checkpoint_gets_no_warning(tmp_path: Path) -> None:
+    loops = "for epoch in range(9):\n    source = in_order()\n    for _ in range(3):\n        update(next(source))"
+    script = Script(tmp_path, f"{SETUP}{GENERATORS}\n{loops}\nfinish(model)")
+    outcome = script.run(100)
+    assert outcome.result == script.expected and "warning" not in outcome.output, outcome.output
+
+
 def test_a_generator_that_reads_a_loader_indirectly_is_not_advanced_as_well(tmp_path: Path) -> None:
     loop = "source = through(Reader(loader))\nfor step in range(12):\n    update(next(source))\nfinish(model)"
     script = Script(tmp_path, f"{SETUP}{GENERATORS}\n{loop}")
