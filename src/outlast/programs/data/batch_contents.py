@@ -65,6 +65,12 @@ def hash_without_rounding(batch: Any) -> str:
     return f"{hash_batch([*map(_without_rounding, _leaves(batch, set()))]):x}"
 
 
+def hash_on_host(batch: Any) -> str:
+    """Like `hash_without_rounding`, but omit the tensors on a GPU, for which the host would have to wait."""
+    leaves = (leaf for leaf in _leaves(batch, set()) if not isinstance(leaf, Tensor) or leaf.is_cpu)
+    return f"{hash_batch([*map(_without_rounding, leaves)]):x}"
+
+
 def _without_rounding(leaf: Any) -> Any:
     match leaf:
         case Tensor() if leaf.is_nested:

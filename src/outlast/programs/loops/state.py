@@ -165,11 +165,11 @@ class ScriptState:
         """Return this rank's tensors and metadata."""
         self.refresh()
         tensors, metadata = export_state(self.objects, self.objects.capture())
+        position, metadata["plain"][_POSITION] = self._get_position().export()  # which may add to the tracked values
         tracked_state = self.tracker.state()
         tracked, metadata["plain"][TRACKED] = tracked_state.export()
         metadata |= self.tracker.completeness(tracked_state)
         self.tracker.report_saved()
-        position, metadata["plain"][_POSITION] = self._get_position().export()
         layout = metadata["layout"]
         omitted = {*layout["parameters"]} - {*layout["registered"], *layout["constants"]}
         layout["omitted"] = {name: h for name, h in self.objects.constants.hashes.items() if name in omitted}

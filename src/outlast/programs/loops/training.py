@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from queue import Queue
 from typing import Any
 
 import torch
@@ -22,6 +23,8 @@ from outlast.programs.api.adapters.wandb_runs import follow_leader
 from outlast.programs.api.run_settings import run_settings
 from outlast.programs.data.positions.iterator_positions import IteratorPositions
 from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.data.positions.readers import members_of
+from outlast.programs.data.streams.hidden_state import reachable
 from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.diverted_writes import diverting_writes
 from outlast.programs.effects.muted_output import MutedOutput
@@ -71,8 +74,6 @@ class ScriptTraining:
         self.returned = dict[str, Any]()
         self._header_ids = dict[int, int]()
         """By depth, the id of what each loop's header has last given, if a restarted process makes that anew."""
-        self._has_skipped_search = False
-        """Whether the script may have made iterators since `IteratorPositions.find` was last called."""
         self._used_headers = WeakIdKeyDictionary()
         self._until_next_loop = ExitStack()
         self._muted_output = MutedOutput()
@@ -101,6 +102,7 @@ class ScriptTraining:
         program.scope.packages = packages
         program.untracked = options.get("untracked", ())
         program.roots["returned"] = self.returned
+        program.roots["iterators"] = self._iterators.recipes
         program.is_saved_elsewhere = self._restores_iterator
 
     @property
@@ -128,11 +130,11 @@ class ScriptTraining:
             engine.log(restore_numbers(program, first))
         self._has_own_resume = first.weights != present.weights and not first.hides_files
         self._iterators.load_state_dict(loaded.iterators if loaded else {})
-        self._iterators.find()
+        write_rngs(self._rngs_at_entry)  # a library that the run has imported may have drawn from them
+        self._iterators.find(depth=0)
         self._moments = Moments(self._tracker, loaded.rngs_at_moments if loaded else {})
         self.cursor = Cursor([*map(str, self._nest)], self, loaded.loops if loaded else ())
         program.frames.release_values()
-        write_rngs(self._rngs_at_entry)  # a library that the run has imported may have drawn from them
         self._reporter.restart_clock()
         if loaded:
             self.ending = loaded.ending
@@ -140,6 +142,7 @@ class ScriptTraining:
             if self.ending:
                 self.on_arrival()
             else:
+                self._verifier.on_load(loaded.checkpoint_id)
                 self._muted_output.begin()
 
     def _observe_script(self) -> None:
@@ -169,10 +172,9 @@ class ScriptTraining:
         """Return the items that the innermost open loop has yet to get from the value of its header."""
         depth = len(self.cursor.positions) - 1
         if depth and self.cursor.is_resumable:  # the code between two loops may have made new ones
-            self._iterators.find()
+            self._iterators.find(depth)
             self._tracker.lost.after_repeated_code(depth, is_first_pass=not self._tracker.num_commits)
             self._tracker.program.frames.release_values()
-        self._has_skipped_search = not self.cursor.is_resumable
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
         self._header_ids[depth] = 0 if is_shared else id(iterable)
         items = self._loaders.iterate(depth, iterable)
@@ -192,13 +194,14 @@ class ScriptTraining:
         return was_used
 
     def _restores_iterator(self, value: Any) -> bool:
-        """Return whether a resume moves an iterator to its position, so that the tracker needn't warn of it."""
-        if self._has_skipped_search:  # a short pass does that for speed, but its iterators are like any other pass's
-            self._has_skipped_search = False
-            self._iterators.find()
-        return (
-            id(value) in self._header_ids.values() or self._loaders.restores(value) or self._iterators.restores(value)
-        )
+        """Return whether a resume moves an iterator to its position, or all those that an object holds."""
+        if not (self.cursor.positions and self.cursor.is_resumable):  # no loop will continue from here
+            return True
+        if id(value) in self._header_ids.values() or self._loaders.restores(value) or self._iterators.restores(value):
+            return True
+        held = [each for _, each in reachable(value, children=members_of) if each is not value]
+        iterators = [each for each in held if isinstance(each, Iterator | Queue)]
+        return bool(iterators) and all(isinstance(each, Queue) or self._restores_iterator(each) for each in iterators)
 
     def wants_moments(self, depth: int) -> bool:
         """Return whether a checkpoint may be needed in the pass that an outer loop begins now."""
@@ -209,17 +212,20 @@ class ScriptTraining:
         is_overdue = self._is_stopping or checkpoints.schedule.is_owed(step)
         is_wanted = self._moments.are_worthwhile(depth, step, checkpoints.interval) or is_overdue
         if is_wanted:
+            self._iterators.begin_pass(depth)
             self._tracker.lost.before_repeated_code()
             self._tracker.program.frames.release_values()
         return is_wanted
 
     def record_moment(self) -> int:
         """Record the script's values and RNGs, and return a number for them."""
+        self._iterators.await_prefetching()
         return self._moments.record(kept=self.cursor.moments)
 
     def restore_moment(self, number: int, repeats_pass: bool) -> None:
         """Restore a moment. The start of a pass has run before, with other weights, so its files stay as they are."""
         self._until_next_loop.close()
+        self._iterators.await_prefetching()
         if repeats_pass and len(self.cursor.positions) == 1:
             self._state.load_weights()
         self._moments.restore(number)
@@ -235,17 +241,18 @@ class ScriptTraining:
         """
         loaded = self._state.loaded
         assert loaded is not None
-        self._loaders.finish_replay()
-        self._iterators.finish_replay()
+        self._iterators.finish_replay(self._loaders.finish_replay, self._tracker.restore)
         self._muted_output.discard()
         if (files := self._engine.launcher.files) and not self.ending:
             files.arrive_again(self._engine.ranks)
         self._state.load_objects()
         self._tracker.restore()
+        self._iterators.assign_made()
         if not self.ending:
             self._structure.before_microbatches()
             self._verifier.allows_lost = self._tracker.starts_afresh
-            self._verifier.on_resume(loaded.checkpoint_id)
+            self._verifier.on_resume(self._advice, self._tracker.restore)
+        self._loaders.end_comparison()
         self._tracker.program.frames.release_values()
         self._observer.clear()
         self._reporter.restart_clock()
@@ -319,8 +326,11 @@ class ScriptTraining:
         """Name what a checkpoint couldn't hold: after a process's first two steps, and at powers of two."""
         tracker = self._tracker
         step = self._engine.step
+        if not tracker.num_commits:
+            self._iterators.end_first_step()
         is_due = tracker.num_commits < 2 or step.bit_count() == 1
         if is_due:
+            self._iterators.await_prefetching()
             self._state.refresh()
             self._structure.before_microbatches()
         tracker.begin_update()
@@ -332,13 +342,17 @@ class ScriptTraining:
 
     def _advice(self) -> str:
         return (
-            "Look for an edit, for state that a warning has named, and for an order that comes from a set. "
+            "Look for an edit, for state in native code, and for an order that comes from a set. "
             f"If a saved value belongs to the process, pass {remedies.option('untracked', ['NAME'])}"
         )
 
     def _position(self) -> Position:
         """Return the position for a checkpoint of the last step."""
         self._reporter.flush()
+        self._iterators.await_prefetching()
+        iterators = self._iterators.state_dict()
+        if self._iterators.recipes:
+            self._tracker.discard_records()
         moments = {number: self._moments.rngs[number] for number in self.cursor.moments}
         return Position(
             checkpoint_id=self._verifier.on_checkpoint(),
@@ -348,7 +362,7 @@ class ScriptTraining:
             rngs=read_rngs(),
             rngs_at_moments=moments,
             loaders=self._loaders.state_dict(),
-            iterators=self._iterators.state_dict(),
+            iterators=iterators,
         )
 
     # End -------------------------------------------------------------------------------------------

@@ -3,16 +3,19 @@
 One step isn't enough, because a lost scheduler first shows in the second. Those steps run after the checkpoint is
 written, so their records are in a file of their own. A process that stops makes them too; see `stopping.py`.
 
-A difference beyond rounding means that the checkpoint lacks a value, or that the script isn't reproducible. To find out
-which, the script is resumed once more. What differs between these two resumes is excused, and so is whatever is
-computed from it. Any other difference is rejected.
+If no step was recorded, the hashes of the last batches before the checkpoint are compared instead.
+
+Other batches may only mean that the data has state which depends on all earlier reads. So the script is first started
+again, and takes the slow way; see `data/positions/`. A difference beyond rounding that remains means that the
+checkpoint lacks a value, or that the script isn't reproducible. To find out which, the script is resumed once more.
+What differs between two equal resumes is excused, with whatever is computed from it. Any other difference is rejected.
 """
 
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import xxhash
@@ -22,8 +25,9 @@ from outlast.config.context.launch_context import launch_context
 from outlast.core.engine.engine import Engine
 from outlast.core.events import kinds
 from outlast.core.gradients.numerics.host_description import describe_platform
+from outlast.core.lifecycle.outcome import Ended
 from outlast.core.run_dir.checkpoint_files import MAX_NEXT_LOSSES_BYTES, NEXT_LOSSES, checkpoint_steps
-from outlast.errors import UserError
+from outlast.errors import EXIT_STOPPED, UserError
 from outlast.programs.api.resume.resume_verification import COMPUTATION, DATA
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.loops.step_record import (
@@ -41,8 +45,10 @@ from outlast.programs.migrations.step_records import with_records_by_rank
 from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.files.own_writes import own_writes
+from outlast.utils.messages.log import logger
 
 NUM_VERIFIED_STEPS = 2
+MAX_SLOW_WAY_S = 1800.0
 _MAX_CHECKPOINTS = 32
 
 
@@ -77,6 +83,9 @@ class _Check:
         step: Its step.
         expected: The recorded steps that are yet to be compared.
         other_resume: The steps of the preceding process, if that has asked for this one in order to compare them.
+        is_slow: Whether this process has taken the slow way.
+        may_go_slow: Whether the next one could.
+        has_other_wrappers: Whether the code around a loader has another state than it had, which may not matter.
         found: This process's steps so far.
         is_bitwise: Whether those have exactly the recorded results.
         excused: The quantities in which they have differed beyond rounding, for a known reason.
@@ -86,6 +95,9 @@ class _Check:
     step: int
     expected: list[RecordedStep]
     other_resume: Sequence[RecordedStep]
+    is_slow: bool = False
+    may_go_slow: bool = False
+    has_other_wrappers: bool = False
     found: list[RecordedStep] = field(default_factory=list)
     is_bitwise: bool = True
     excused: set[Quantity] = field(default_factory=set)
@@ -137,22 +149,59 @@ class StepVerifier:
                 self._write()
         return checkpoint_id
 
-    def on_resume(self, checkpoint_id: str) -> None:
-        """Look up the steps that have followed a checkpoint, and begin to record them again."""
+    @property
+    def has_recorded_results(self) -> bool:
+        """Whether the next step that is to be verified was recorded at least until its loss."""
+        expected = self._check.expected
+        return bool(expected) and has_results(expected[0].ranks)
+
+    def on_load(self, checkpoint_id: str) -> None:
+        """Look up the steps that have followed a checkpoint, and send the loaders on the slow way if that is due."""
         engine = self._engine
-        stored = engine.ranks.first(self._read().get(checkpoint_id, {}))
-        is_second_resume = engine.ranks.first(_has_earlier_resume(stored))
-        expected = [*map(RecordedStep.from_json, stored.get("records", ()))]
-        other_resume = [*map(RecordedStep.from_json, stored["resumed"])] if is_second_resume else []
-        self._check = _Check(checkpoint_id, engine.step, expected if self._is_enabled else [], other_resume)
+        loaders = self._loaders
+        stored = engine.ranks.first(self._read().get(checkpoint_id, {}) if self._is_enabled else {})
+        attempts = engine.ranks.first(_attempts_in_launch(stored))
+        has_failed = attempts.get("is_slow_way_due") is False
+        is_slow = not has_failed and engine.ranks.any(bool(attempts.get("is_slow_way_due") or loaders.needs_slow_way))
+        self._check = _Check(
+            checkpoint_id,
+            engine.step,
+            expected=[*map(RecordedStep.from_json, stored.get("records", ()))],
+            other_resume=[*map(RecordedStep.from_json, attempts.get("slow" if is_slow else "fast", ()))],
+            is_slow=is_slow,
+            may_go_slow=engine.ranks.any(
+                loaders.has_stored_reads and loaders.needs_slow_way is None and not has_failed
+            ),
+        )
+        if is_slow:
+            self._take_slow_way()
+        elif loaders.needs_slow_way:
+            loaders.needs_slow_way = None
+
+    def on_resume(self, advice: Callable[[], str], restore_values: Callable[[], None]) -> None:
+        """Begin to record the steps after the loaded checkpoint again. If there are none, compare its last batches.
+
+        Args:
+            advice: Returns what to tell the user after a difference.
+            restore_values: Gives the script the checkpoint's values once more.
+
+        Raises:
+            UserError: Those batches differ, for no known reason.
+        """
+        engine = self._engine
         if not self._is_enabled:
             self._report("unverified", "the check is turned off")
             return
-        self._recording[checkpoint_id] = []
-        if not (expected and has_results(expected[0].ranks)):
-            reason = f"the loss of step {engine.step + 1} wasn't recorded"
-            engine.log(f"notice: this resume can't be verified, because {reason}")
-            self._report("unverified", reason)
+        self._recording[self._check.checkpoint_id] = []
+        # A shuffle buffer may give the right batches for two steps, although a part of it is wrong.
+        self._check.has_other_wrappers = engine.ranks.any(self._loaders.has_other_wrappers())
+        if self._check.has_other_wrappers and not self._check.is_slow:
+            self._try_other_way()
+        if self.has_recorded_results:
+            return
+        self._verify_last_batches(advice, restore_values)
+        if self._check.is_bitwise:
+            self._report_unverified(f"the loss of step {engine.step + 1} wasn't recorded")
 
     def on_step(self, record: StepRecord, advice: Callable[[], str]) -> None:
         """Verify and record the step that is about to be committed.
@@ -194,6 +243,10 @@ class StepVerifier:
             return
         large = {quantity: each for quantity, each in differences.items() if not each.is_rounding}
         unexplained = large.keys() - self._explained(recorded, found)
+        # Only the batches before a step's first loss are recorded.
+        has_later_batches = any(len(each.losses) > 1 for each in found.ranks) and not check.is_slow
+        if Quantity.DATA in unexplained or (Quantity.LOSS in unexplained and has_later_batches):
+            self._try_other_way()
         if unexplained:
             unexplained -= self._varying(differences)
         if unexplained:
@@ -201,6 +254,37 @@ class StepVerifier:
             raise self._rejection(quantity, large[quantity].text, recorded, advice())
         check.excused |= large.keys()
         self._report_difference(next(iter(large.values())).text if large else "")
+
+    def _verify_last_batches(self, advice: Callable[[], str], restore_values: Callable[[], None]) -> None:
+        """Compare the batches that the replay has read again with the checkpoint's hashes."""
+        check = self._check
+        ranks = self._engine.ranks
+        rereadings = self._loaders.rereadings
+        differing = [each for each in rereadings if each.found != each.expected]
+        if not ranks.any(bool(differing)):
+            return
+        recorded = self._gather(StepRecord(data=[each.expected for each in rereadings]))
+        recorded = replace(recorded, allow_change=check.expected[0].allow_change if check.expected else ())
+        found = self._gather(StepRecord(data=[each.found for each in rereadings]))
+        differences = compare(recorded.ranks, found.ranks)
+        text = "the batch before it differs"
+        if Quantity.DATA not in self._explained(recorded, found):
+            check.found = [found]
+            self._try_other_way()
+            # A dataset may read the script's values, such as the step, which were others when it first made a batch.
+            is_certain = any(each.repeat is None or each.repeat() == each.found for each in differing)
+            restore_values()
+            if not ranks.any(is_certain):
+                check.found = []
+                check.other_resume = []
+                return
+            if Quantity.DATA not in self._varying(differences):
+                raise self._rejection(Quantity.DATA, text, recorded, advice())
+        check.found = []
+        check.other_resume = []
+        if differences:
+            check.excused.add(Quantity.DATA)
+            self._report_difference(text)
 
     def _explained(self, recorded: RecordedStep, found: RecordedStep) -> set[Quantity]:
         """Return the quantities that may differ in the open step although no value is lost."""
@@ -237,31 +321,58 @@ class StepVerifier:
         check = self._check
         index = len(check.found) - 1
         if index >= len(check.other_resume):
-            self._resume_again()
+            message = "so resuming once more, to see whether the script is reproducible"
+            self._start_again(f"step {self._engine.step + 1} differs from its record, {message}")
             return set()
         varying = varying_quantities(differences, check.other_resume[index].ranks, check.found[index].ranks)
         if causes := [each.name.lower() for each in Quantity if each in varying]:
             reason = f"the {causes[0]} of step {self._engine.step + 1} differs between two equal resumes"
             self._engine.reproducibility.note_nondeterminism(reason, warns=True)
+        if Quantity.DATA in varying:
+            self._loaders.needs_slow_way = False
         return with_effects(varying)
 
-    def _resume_again(self) -> None:
+    def _try_other_way(self) -> None:
+        """Have the script started again, to take the slow way or to give that up. Return if it has been given up."""
+        check = self._check
+        if check.is_slow:
+            self._start_again("the batches differ although all data was read again", is_slow_way_due=False)
+        elif check.may_go_slow:
+            self._start_again("the data differs from its record, so starting again", is_slow_way_due=True)
+
+    def _take_slow_way(self) -> None:
+        engine = self._engine
+        started_at = time.monotonic()
+        limit = f"{MAX_SLOW_WAY_S / 60:g} minutes"
+        engine.log(f"reading the data again from the beginning of training, for at most {limit}")
+
+        def on_read() -> None:
+            if engine.stop.requested:
+                raise Ended(EXIT_STOPPED)
+            # Each rank may get here alone.
+            if time.monotonic() - started_at > MAX_SLOW_WAY_S and self._note_attempt({"is_slow_way_due": False}):
+                logger.info(f"gave up reading the data again after {limit}")
+                launch_context.start_again()
+
+        self._loaders.take_slow_way(on_read, has_time=lambda: time.monotonic() - started_at < MAX_SLOW_WAY_S / 2)
+
+    def _start_again(self, message: str, **notes: bool) -> None:
         """Store this process's steps, and have the launcher start another. Return if that one wouldn't find them."""
         engine = self._engine
-        check = self._check
-        steps = [*map(asdict, check.found)]
-        if engine.ranks.rank == 0:
-            entries = self._read()
-            entries.setdefault(check.checkpoint_id, {}).update(resumed=steps, resumed_at=time.time())
-            self._store(entries)
-        stored = self._read().get(check.checkpoint_id, {})
-        if engine.ranks.first(_has_earlier_resume(stored) and len(stored["resumed"]) == len(steps)):
-            engine.log(
-                f"step {engine.step + 1} differs from its record, so resuming once more, to see whether the script is "
-                "reproducible"
-            )
+        steps = {"slow" if self._check.is_slow else "fast": [*map(asdict, self._check.found)]}
+        if engine.ranks.first(engine.ranks.rank == 0 and self._note_attempt(steps | notes)):
+            engine.log(message)
             engine.ranks.all(None)  # the launcher ends all ranks at the first request
             launch_context.start_again()
+
+    def _note_attempt(self, notes: Mapping[str, Any]) -> bool:
+        """Add to what this launch's later processes know of the checkpoint. Return whether they will find that."""
+        checkpoint_id = self._check.checkpoint_id
+        entries = self._read()
+        entry = entries.pop(checkpoint_id, {})  # so that it counts as the newest
+        attempts = {**_attempts_in_launch(entry), **notes, "time_s": time.time()}
+        self._store(entries | {checkpoint_id: entry | {"attempts": attempts}})
+        return _attempts_in_launch(self._read().get(checkpoint_id, {})).get("time_s") == attempts["time_s"]
 
     def _rejection(self, quantity: Quantity, text: str, recorded: RecordedStep, advice: str) -> UserError:
         engine = self._engine
@@ -274,8 +385,10 @@ class StepVerifier:
 
     def _report_match(self, recorded: RecordedStep) -> None:
         step = self._engine.step + 1
-        expected = self._check.expected
-        if expected and has_results(expected[0].ranks):
+        if self.has_recorded_results:
+            return
+        if self._check.has_other_wrappers:
+            self._report_unverified("the code around a DataLoader has other variables than it had")
             return
         self._report("bitwise", "")
         if all(each.weights for each in recorded.ranks):
@@ -294,6 +407,10 @@ class StepVerifier:
         engine.log(f"notice: {reason}, so the run continues, but not bitwise as without faults")
         engine.reproducibility.note_nondeterminism(reason)
         self._report("inexact", text or "its results differ within rounding")
+
+    def _report_unverified(self, reason: str) -> None:
+        self._engine.log(f"notice: this resume can't be verified, because {reason}")
+        self._report("unverified", reason)
 
     def _report(self, result: kinds.ResumeResult, reason: str) -> None:
         self._engine.events.emit("resume_check", step=self._check.step, result=result, reason=reason)
@@ -338,6 +455,10 @@ class StepVerifier:
         return {}
 
 
-def _has_earlier_resume(entry: Mapping[str, Any]) -> bool:
-    """Return whether a checkpoint's entry has the steps of a resume in this launch. An earlier one had other code."""
-    return launch_context.plan.is_during_launch(entry.get("resumed_at", 0.0))
+def _attempts_in_launch(entry: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return what the resumes from a checkpoint have noted in this launch. An earlier launch had other code.
+
+    That is the steps of the last "fast" and the last "slow" one, and "is_slow_way_due", which is False after a failure.
+    """
+    attempts = entry.get("attempts", {})
+    return attempts if launch_context.plan.is_during_launch(attempts.get("time_s", 0.0)) else {}

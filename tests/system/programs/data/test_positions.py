@@ -60,15 +60,9 @@ def test_a_shuffled_stream_of_datasets_resumes(capsys: Capture) -> None:
     assert "warning" not in capsys.readouterr().out
 
 
-def test_a_restart_with_other_workers_keeps_the_order_and_says_so(capsys: Capture) -> None:
+def test_a_restart_with_other_workers_keeps_the_order() -> None:
     def make(num_workers: int) -> Any:
         return DataLoader(Noisy(20, is_random=False), shuffle=True, num_workers=num_workers)
 
     first = run(one_loop(iter), partial(make, 2), saves=(9).__eq__)
     assert run(one_loop(iter), partial(make, 1), start=first.checkpoints[0]).steps == first.steps[9:]
-    assert "another num_workers" in capsys.readouterr().out
-
-
-def test_a_checkpoint_names_unordered_workers(capsys: Capture) -> None:
-    run(one_loop(iter), lambda: DataLoader(Noisy(4), num_workers=2, in_order=False), saves=(1).__eq__)
-    assert "in_order=False" in capsys.readouterr().out

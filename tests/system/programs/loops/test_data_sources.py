@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from own_loops.forks import KILLED, Script
 
-from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.errors import EXIT_OK, EXIT_STOPPED
 from tests.system.programs.loops.test_resume import SETUP
 
 GENERATORS = """
@@ -102,8 +102,8 @@ SOURCES = {  # the code before the loops, at the top of an epoch, and for a batc
 }
 
 
-def finish_after_faults(script: Script) -> None:
-    """Interrupt a script of four epochs with six steps in three of them, and compare its result."""
+def finish_after_faults(script: Script) -> str:
+    """Interrupt three of a script's four epochs of six steps, compare its result, and return its output."""
     outcomes = [
         script.run(3, fault_after=6),
         script.run(3, fault_after=6, stops=True),
@@ -114,6 +114,7 @@ def finish_after_faults(script: Script) -> None:
     assert [each.code for each in outcomes] == [KILLED, EXIT_STOPPED, KILLED, EXIT_OK], output
     assert outcomes[-1].result == script.expected and "warning" not in output, output
     assert output.count("verified the resume") == 3, output
+    return output
 
 
 @pytest.mark.parametrize("name", SOURCES)
@@ -155,14 +156,7 @@ def test_a_generator_that_reads_a_loader_indirectly_is_not_advanced_as_well(tmp_
     script = Script(tmp_path, f"{SETUP}{GENERATORS}\n{loop}")
     script.run(3, fault_after=6)
     outcome = script.run(3)
-    assert outcome.result == script.expected, outcome.output
-
-
-def test_an_iterator_whose_position_does_not_show_is_named_and_its_resume_is_rejected(tmp_path: Path) -> None:
-    loop = "source = itertools.cycle(rows[:5])\nfor step in range(12):\n    update(next(source))\nfinish(model)"
-    script = Script(tmp_path, f"{SETUP}{GENERATORS}\n{loop}")
-    assert "warning: source has changed, but holds an iterator" in script.run(3, fault_after=6).output
-    assert script.run(3).code == EXIT_REFUSED
+    assert outcome.result == script.expected and "warning" not in outcome.output, outcome.output
 
 
 def test_a_generator_keeps_its_order_through_more_draws_than_are_logged(tmp_path: Path) -> None:

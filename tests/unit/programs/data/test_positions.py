@@ -2,7 +2,6 @@
 
 import itertools
 import random
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -152,47 +151,37 @@ def test_a_script_may_skip_a_batch_that_fails() -> None:
     check_resumes(script, lambda: DataLoader(Failing(12), shuffle=True))
 
 
-def in_thread(loader: Any) -> Iterator[Any]:
-    batches = []
-    thread = threading.Thread(target=batches.extend, args=(loader,))
-    thread.start()
-    thread.join()
-    return iter(batches)
+@pytest.mark.parametrize("wrap", [cycled, filtered])
+def test_such_a_wrapper_gets_them_with_the_random_numbers_that_they_first_had(wrap: Any) -> None:
+    check_resumes(one_loop(wrap), partial(LOADERS["shuffled"], 13), every=4)
 
 
 @pytest.mark.parametrize(
-    ("script", "make", "problem"),
-    [
-        (one_loop(cycled), partial(LOADERS["shuffled"], 13), "keeps or filters"),
-        (one_loop(filtered), partial(LOADERS["shuffled"], 23), "keeps or filters"),
-        (one_loop(in_thread), partial(LOADERS["shuffled"], 13), "another thread"),
-        (one_loop(iter), partial(LOADERS["lazy"], MAX_DRAWS + 10), "keeps drawing"),
-    ],
+    ("wrap", "length", "is_lost"),
+    [(itertools.cycle, MAX_DRAWS + 9, True), (itertools.cycle, MAX_DRAWS - 9, False), (iter, MAX_DRAWS + 9, False)],
 )
-def test_a_checkpoint_names_what_it_cannot_hold_once(script: Any, make: Any, problem: str, capsys: Capture) -> None:
-    run(script, make, saves=lambda step: step % (MAX_DRAWS + 1) in (1, 10, 11))
-    (line,) = capsys.readouterr().out.splitlines()
-    assert line.startswith("warning: the DataLoader of Noisy with")
-    assert problem in line
+def test_kept_batches_are_lost_if_their_random_numbers_are(wrap: Any, length: int, is_lost: bool) -> None:
+    script = one_loop(lambda loader: itertools.islice(wrap(loader), length))
+    loops = run(script, partial(LOADERS["shuffled"], length), saves=(length - 1).__eq__)
+    assert loops.positions is not None and len(loops.checkpoints) == 1
+    names = [f"the DataLoader of Noisy with {length} samples (batch size 1)"]
+    assert [*loops.positions.lost_values()] == (names if is_lost else [])
 
 
-def test_a_restart_names_a_sampler_that_gives_other_indices(capsys: Capture) -> None:
-    class Unseeded(LazySampler):
+@pytest.mark.parametrize("script", [one_loop(iter), next_of(iter, 9)])
+@pytest.mark.parametrize("is_seeded", [False, True])
+def test_a_restart_compares_the_batches_that_it_reads_again(script: Any, is_seeded: bool) -> None:
+    class Sampler(LazySampler):
         def __iter__(self) -> Iterator[int]:
-            return iter(random.SystemRandom().sample(range(10**9), len(self)))
+            return iter((random if is_seeded else random.SystemRandom()).sample(range(10**9), len(self)))
 
-    assert not resume_after(5, one_loop(iter), lambda: DataLoader(Noisy(9), sampler=Unseeded(9)))
-    assert "gives other batches" in capsys.readouterr().out
+    def make() -> Any:
+        return DataLoader(Noisy(9), sampler=Sampler(9))
 
-
-def test_a_restart_names_a_generator_that_was_in_the_middle_of_a_batch(capsys: Capture) -> None:
-    def samples(loader: Any) -> Iterator[Any]:
-        for batch in loader:
-            for sample in batch:  # noqa: UP028
-                yield sample
-
-    assert not resume_after(6, next_of(samples), partial(LOADERS["shuffled"], 24, batch_size=4))
-    assert "didn't reproduce" in capsys.readouterr().out
+    (checkpoint,) = run(script, make, saves=(5).__eq__).checkpoints
+    positions = run(script, make, start=checkpoint, max_steps=1).positions
+    assert positions is not None
+    assert {each.found == each.expected for each in positions.rereadings} == {is_seeded}
 
 
 def test_only_iterators_over_loaders_count_as_restored() -> None:

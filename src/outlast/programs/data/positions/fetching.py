@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import _DatasetKind, get_worker_info
 
-from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.data.batch_contents import hash_batch, hash_on_host
 from outlast.programs.data.positions.inputs import DrawLog, LoaderInputs, Values
 from outlast.programs.data.streams import is_hf_stream
 from outlast.programs.data.streams.state_encoding import decode_state, encode_state
@@ -28,10 +28,11 @@ class Envelope:
     """Keeps `pin_memory` from searching a worker's state for tensors."""
 
     state: WorkerState
+    batch_hash: str
 
 
 class Delivery(NamedTuple):
-    """A batch, and the state of its worker after it."""
+    """A batch, its hash, and the state of its worker after it."""
 
     batch: Any
     envelope: Envelope
@@ -83,7 +84,7 @@ class ObservedFetcher:
         state: WorkerState = {"id": self._id, "inputs": self._inputs.read()}
         if self._is_stream:
             state |= {"count": self._count, "hash": hash_batch(batch), "saved": self._saved}
-        return Delivery(batch, Envelope(state))
+        return Delivery(batch, Envelope(state, hash_on_host(batch)))
 
     def _fetch(self, index: Any) -> Any:
         fetch = partial(self._fetcher.fetch, index)

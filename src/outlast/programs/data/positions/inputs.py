@@ -19,6 +19,7 @@ Values = dict[Any, Any]
 """The state of each generator by its path, and each number by its owner's path and its name."""
 MAX_DRAWS = 256
 """How many entries a `DrawLog` keeps. Each has a few kilobytes."""
+_MAX_SHORT_DRAWS = 32
 _MAX_INDICES = 1 << 26
 """A sampler's array with more elements is taken for data."""
 _MT19937_BYTES = 4 * 625
@@ -164,6 +165,11 @@ class DrawLog:
     has_gap: bool = False
     last: Values = field(default_factory=dict)
     """The values that the calls have left behind."""
+
+    def shortened(self) -> "DrawLog":
+        """Return a log of as many calls. Of many entries it has only the first, which is usually that of a shuffle."""
+        entries = [*self.entries.items()]
+        return DrawLog(dict(entries if len(entries) <= _MAX_SHORT_DRAWS else entries[:1]), self.num_calls)
 
     def call(
         self,

@@ -1,308 +1,303 @@
-"""The positions of the iterators in a script's variables that read no `DataLoader`, such as its own generators.
+"""The positions of the iterators, files and queues in a script's variables, apart from those of its `DataLoader`s.
 
-An iterator can't be saved. So outlast observes how far it has come, and a restarted process advances its own as far.
-That needs an iterator which the restarted process has too: one that exists when a loop of the training is entered.
-
-The *sources* of an iterator are the parts whose progress can be measured: a generator, whose resumptions are counted,
-an iterator over a container, which knows how many items remain, and `itertools.count`. Wrappers such as `enumerate` and
-`zip` are advanced until their sources have made the same progress. A file that is being read is moved by `seek`.
+An iterator can't be saved. So outlast observes how far it has come (`iterator_parts.py`), and a restarted process
+advances its own as far. It has one of its own if the iterator is *known*: made before training, or by the code between
+two loops that a resume repeats. Any other is made again from its recipe (`iterator_recipes.py`).
 """
 
-import gc
+import inspect
 import io
 import itertools
-import operator
 import sys
-import threading
-import types
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
+from types import CodeType, FunctionType, GeneratorType
 from typing import Any
 
 import torch
 
-from outlast.programs.data.positions.inputs import DrawLog, LoaderInputs, Values
-from outlast.programs.data.positions.readers import MARKER, values_on_stack
+from outlast.programs.data.positions.generator_counts import counted_of
+from outlast.programs.data.positions.iterator_parts import Position, advance, parts_of, position_of, reads_loader
+from outlast.programs.data.positions.iterator_recipes import Recipe, Recipes
+from outlast.programs.data.positions.observed_iterator import ObservedIterator
+from outlast.programs.data.positions.prefetch_queues import PrefetchQueues, is_bounded_queue
+from outlast.programs.data.positions.readers import assign_on_stack, values_on_stack
 from outlast.programs.data.streams.state_encoding import decode_state, encode_state
-from outlast.utils.code_events import watch_code
-from outlast.utils.messages.log import logger
-from outlast.utils.messages.replay_progress import replaying
+from outlast.utils.user_sources import is_user_module
 
-MAX_LOGGED_PER_STEP = 64
-"""For how many of a generator's items in a step the RNG states are read, which takes tens of microseconds."""
-_MAX_PINNED = 64
-_WRAPPERS = (enumerate, zip, map, filter, itertools.islice, itertools.batched, itertools.starmap)
-"""These keep no item from one call of `next` to the following one."""
-_EXHAUSTED = object()
+_KEPT_RANDOM_ITEMS = "keeps items whose random numbers come from a generator that training uses too"
 
 
-class _CountedGenerator:
-    """Counts a generator's items, and logs the RNG states with which it has made them.
+@dataclass
+class _Found:
+    """An iterator, a file or a queue that was in a variable when a loop was entered or began a pass.
 
     Attributes:
-        count: How often it was resumed, except by another counted generator, whose replay repeats that.
-        draws: The log. It may be ahead of `count`, if it is an earlier process's.
-        pinned: The log's entries from the latest steps in which one of its loops has begun, perhaps over a shuffled
-            list. A long log drops entries, but later items depend on these.
-        num_logged: How many resumptions were logged in this step.
-        is_repeatable: Whether only the training's thread has resumed it, and it hasn't read a `DataLoader`.
+        value: Returns that object, or None if it is gone. Only a built-in iterator is kept alive.
+        depth: The depth of the loop before which a restarted process makes it, or None if it doesn't.
+        cycled: The loaders' iterators in its `itertools.cycle`s, which would drop them at their ends.
     """
 
-    def __init__(self, generator: Any) -> None:
-        self.generator: Callable[[], Any] = weakref.ref(generator)
-        self.count = 0
-        self.draws = DrawLog()
-        self.pinned = dict[int, Values]()
-        self.num_logged = 0
-        self.is_repeatable = True
-        self._count_at_step = 0
-        self._num_remaining = 0
-        frame = generator.gi_frame
-        named = (frame.f_globals[name] for name in frame.f_code.co_names if name in frame.f_globals)
-        self._inputs = LoaderInputs(None, [*frame.f_locals.values()], [*named])
-        self._before: Values | None = None
-
-    def begin_step(self) -> None:
-        """Pin the previous step's entries if the generator's loops now have more items left than before it."""
-        loops = (each for each in gc.get_referents(self.generator()) if _has_length(each))
-        num_remaining = sum(map(operator.length_hint, loops))
-        if num_remaining > self._num_remaining:
-            self.pinned |= {n: entry for n, entry in self.draws.entries.items() if n >= self._count_at_step}
-            self.pinned = dict([*self.pinned.items()][-_MAX_PINNED:])
-        self._num_remaining = num_remaining
-        self._count_at_step = self.count
-        self.num_logged = 0
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the log."""
-        return {"draws": vars(self.draws), "pinned": self.pinned}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Adopt a copy of an earlier process's log."""
-        draws = state["draws"]
-        self.draws = DrawLog(**draws | {"entries": dict(draws["entries"]), "last": dict(draws["last"])})
-        self.pinned = dict(state["pinned"])
-        self._count_at_step = self.draws.num_calls
-
-    def on_resume(self) -> None:
-        """Note that the generator is about to make an item, and give it the RNG states that it first had."""
-        self.count += 1
-        if self.count <= self.draws.num_calls:
-            self._inputs.assign(self.draws.entries.get(self.count - 1) or self.pinned.get(self.count - 1, {}))
-        elif self.num_logged < MAX_LOGGED_PER_STEP:
-            self.num_logged += 1
-            self._before = self._inputs.read()
-
-    def on_suspend(self) -> None:
-        """Note that it has made the item, or has ended."""
-        if self._before is not None:
-            self.draws.record(self.count - 1, self._before, self._inputs, is_sampler=False)
-            self._before = None
-
-
-class _WatchedIterator:
-    """An iterator in a variable, and its sources.
-
-    Attributes:
-        iterator: Returns the iterator, or None if it was a generator, and is gone.
-        generators: Its sources that are generators.
-        precedence: Is larger for an iterator that may read another, and so must be advanced before that one.
-    """
-
-    def __init__(self, iterator: Any, generators: list[_CountedGenerator], others: list[Any]) -> None:
-        is_generator = isinstance(iterator, types.GeneratorType)
-        self.iterator: Callable[[], Any] = weakref.ref(iterator) if is_generator else lambda: iterator
-        self.generators = generators
-        self.precedence = bool(generators), _depth_of(iterator)
-        self._others = [(source, _position_of(source)) for source in others]
-
-    @property
-    def is_restorable(self) -> bool:
-        """Whether advancing the iterator in another process gives the same items, as far as that can be seen."""
-        return all(each.is_repeatable for each in self.generators)
-
-    def progress(self) -> int:
-        """Return how many items the sources have given since the iterator was found."""
-        others = sum(round(abs(_position_of(source) - start) / _stride_of(source)) for source, start in self._others)
-        return others + sum(each.count for each in self.generators)
+    value: Callable[[], Any]
+    depth: int | None
+    cycled: list[ObservedIterator]
 
 
 class IteratorPositions:
-    """The positions of the iterators and files that `find` has seen in a script's variables."""
+    """The positions of the iterators that the script's variables lead to.
+
+    Attributes:
+        recipes: By path, the recipes that belong to the last `state_dict`. The caller saves them with the other values.
+    """
 
     def __init__(self) -> None:
-        self._iterators = dict[str, _WatchedIterator]()
-        self._files = weakref.WeakValueDictionary[str, io.IOBase]()
-        self._counted = dict[int, _CountedGenerator]()
-        """By the id of the generator's frame."""
-        self._codes = dict[int, types.CodeType]()
-        self._running: _CountedGenerator | None = None
-        self._thread = threading.get_ident()
-        self._stored: dict[str, Any] = {"iterators": {}, "files": {}}
+        self.recipes = dict[str, Recipe]()
+        self._maker = Recipes(self._known)
+        self._counts = self._maker.counts
+        self._queues = PrefetchQueues()
+        self._found = dict[str, _Found]()
+        self._made = dict[str, Any]()
+        """The iterators that a replay has made from their recipes."""
+        self._lost = dict[str, str]()
+        self._taken_before_pass = dict[str, int]()
+        """How many items each queue had given when the outermost loop began its pass."""
+        self._stored: dict[str, Any] = {}
 
-    def find(self) -> None:
-        """Begin to watch the iterators that are new. Every process calls this at the same places of the script."""
-        known = {id(each.iterator()): each for each in self._iterators.values()}
-        self._counted = {key: each for key, each in self._counted.items() if each.generator() is not None}
-        self._iterators = {}
-        for path, value in values_on_stack(enters_iterators=False):
-            if isinstance(value, io.IOBase):
-                self._files[path] = value
-            elif isinstance(value, Iterator) and (watched := known.get(id(value)) or self._watch(path, value)):
-                self._iterators[path] = watched
+    # Observing -------------------------------------------------------------------------------------
+
+    def find(self, depth: int) -> None:
+        """Note the iterators that are new when the loop at some depth is entered. All processes make those there."""
+        values = values_on_stack(enters_iterators=False)
+        if not depth:
+            # The first step may make an iterator that is kept, in a variable that is None now.
+            for code in _generator_codes(value for _, value in values):
+                self._counts.watch(code)
+            self._queues.open()
+        self._update(values, depth)
+        if not depth:  # before the values of a later pass are restored, which the threads would use too early
+            self._taken_before_pass = self._stored.get("taken_before_pass", {})
+            self._advance_queues(self._taken_before_pass)
+
+    def begin_pass(self, depth: int) -> None:
+        """Note that an outer loop begins a pass. A resume in it doesn't repeat what earlier passes have made."""
+        self._update(values_on_stack(enters_iterators=False), None)
+        for found in self._found.values():
+            if found.depth is not None and found.depth > depth:
+                found.depth = None
+        if not depth:
+            self._taken_before_pass = self._taken_from_queues()
 
     def begin_step(self) -> None:
-        """Note that a step begins."""
-        self._running = None  # in case it has raised an exception
-        for counted in self._counted.values():
-            counted.begin_step()
+        """Note that a step has ended, or that the replay has."""
+        self.recipes.clear()
+        self._counts.begin_step()
+        for found in self._found.values():
+            for generator in _generators_in(found.value()):
+                if counted := counted_of(generator):
+                    counted.begin_step(generator)
+
+    def end_first_step(self) -> None:
+        """Stop counting the generators of the functions whose results the script doesn't keep."""
+        kept = [value for _, value in values_on_stack(enters_iterators=False) if _is_iterator(value)]
+        parts = [
+            part for value in (*kept, *(each.value() for each in self._found.values())) for part in parts_of(value)
+        ]
+        if not any(type(part) is itertools.chain for part in parts):  # which may go on to any generator
+            self._counts.unwatch(kept=[part.gi_code for part in parts if isinstance(part, GeneratorType)])
+
+    def await_prefetching(self) -> None:
+        """Wait until the threads that read ahead are at rest. Call this before the RNGs are read or written."""
+        self._queues.await_producers()
 
     def note_loader_read(self) -> None:
         """Note that a `DataLoader` has delivered a batch. A generator that has read it is left to `LoaderPositions`."""
-        if self._running is not None and threading.get_ident() == self._thread:
-            self._running.is_repeatable = False
+        self._counts.note_loader_read()
+
+    def close(self) -> None:
+        """Stop counting."""
+        self._counts.unwatch()
+        self._queues.close()
+
+    def _update(self, values: list[tuple[str, Any]], depth: int | None) -> None:
+        earlier = {id(found.value()): found for found in self._found.values()}
+        self._found = {}
+        for path, value in values:
+            if id(value) in earlier:
+                self._found[path] = earlier[id(value)]
+            elif _is_iterator(value) or is_bounded_queue(value):
+                self._found[path] = _Found(_reference(value), depth, [] if depth is None else self._watch(path, value))
+
+    def _known(self) -> dict[str, Any]:
+        known = {path: found.value() for path, found in self._found.items() if found.depth is not None}
+        return {path: value for path, value in known.items() if value is not None}
+
+    def _watch(self, path: str, iterator: Any) -> list[ObservedIterator]:
+        """Begin to count a known iterator's generators, and return the loaders' iterators that it cycles through."""
+        logs = [*self._stored.get("iterators", {}).get(path, {}).get("logs", ())]
+        for generator in _generators_in(iterator):
+            self._counts.count(generator)
+            self._maker.note_function(generator)
+            counted = counted_of(generator)
+            names = [name for name, _ in logs]
+            if counted and generator.gi_code.co_qualname in names:
+                counted.load_state_dict(logs.pop(names.index(generator.gi_code.co_qualname))[1])
+        cycled = [part for part in _cycled_parts(iterator) if isinstance(part, ObservedIterator)]
+        for each in cycled:
+            each.is_cycled = True
+        return cycled
+
+    # Saving ----------------------------------------------------------------------------------------
 
     def restores(self, value: Any) -> bool:
         """Return whether a value is an iterator or a file whose position is part of this state."""
-        if isinstance(value, io.IOBase):
-            return any(file is value and _read_position(file) is not None for file in self._files.values())
-        return any(each.iterator() is value and each.is_restorable for each in self._iterators.values())
+        if not _is_iterator(value) or position_of(value) is None:
+            return False
+        is_known = any(value is each for each in self._known().values())
+        return is_known or reads_loader(value) or self._maker.describe(value) is not None
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """Return the positions."""
-        iterators = {
-            path: {"progress": progress, "logs": [counted.state_dict() for counted in each.generators]}
-            for path, each in self._iterators.items()
-            if each.iterator() is not None and each.is_restorable and (progress := each.progress())
+        """Return the positions, and fill in `recipes`."""
+        self.recipes.clear()
+        self._lost = {}
+        known = self._known()
+        iterators = {}
+        ended = list[str]()
+        for path, value in values_on_stack(enters_iterators=False):
+            known_path = next((each for each in known if known[each] is value), None)
+            position = position_of(value) if _is_iterator(value) else None
+            if position is None or (reads_loader(value) and len(parts_of(value)) == 1):
+                continue
+            if known_path or reads_loader(value):  # an earlier wrapper of the same loader is as good
+                iterators[known_path or path] = self._describe_known(known_path or path, value, position)
+            elif _is_exhausted(value):
+                ended.append(path)
+            elif recipe := self._maker.describe(value):
+                self.recipes[path] = recipe
+        state = {
+            "iterators": iterators,
+            "taken": self._taken_from_queues(),
+            "taken_before_pass": self._taken_before_pass,
+            "ended": ended,
+            "has_recipes": bool(self.recipes),
         }
-        files = {path: position for path, file in self._files.items() if (position := _read_position(file)) is not None}
-        if not (iterators or files):
+        if not any(state.values()):
             return {}
-        encoded = encode_state({"iterators": iterators, "files": files})
-        return {"encoded": torch.frombuffer(bytearray(encoded), dtype=torch.uint8)}
+        return {"encoded": torch.frombuffer(bytearray(encode_state(state)), dtype=torch.uint8)}
+
+    def lost_values(self) -> dict[str, str]:
+        """Return the iterators that the last `state_dict` certainly can't restore, although `restores` is true."""
+        return dict(self._lost)
+
+    def _describe_known(self, path: str, iterator: Any, position: Position) -> dict[str, Any]:
+        logs = []
+        cycled = _cycled_parts(iterator)
+        for generator in _generators_in(iterator):
+            if counted := counted_of(generator):
+                logs.append((generator.gi_code.co_qualname, counted.state_dict()))
+                if counted.draws.has_gap and generator in cycled:
+                    self._lost[path.removeprefix("<module>.")] = _KEPT_RANDOM_ITEMS
+        has_loader = reads_loader(iterator) or (path in self._found and bool(self._found[path].cycled))
+        return {"position": [*position], "logs": logs, "reads_loader": has_loader}
+
+    def _taken_from_queues(self) -> dict[str, int]:
+        counts = {path: self._queues.num_taken(value) for path, value in self._known().items()}
+        return {path: count for path, count in counts.items() if count}
+
+    # Restoring -------------------------------------------------------------------------------------
 
     def load_state_dict(self, state: dict[str, torch.Tensor]) -> None:
         """Adopt an earlier process's positions, before the first call of `find`."""
         if state:
             self._stored = decode_state(state["encoded"].cpu().numpy().tobytes())
+            self._counts.stored_logs = {
+                n: log for each in self._stored["iterators"].values() for n, log in each["logs"]
+            }
 
-    def finish_replay(self) -> None:
-        """Move the iterators to their stored positions. The caller then restores the RNGs and the other values."""
-        stored, self._stored = self._stored, {"iterators": {}, "files": {}}
-        for path in sorted(stored["iterators"].keys() - self._iterators.keys()):
-            logger.warning(f"warning: {path} didn't exist when training resumed. Create it before the loop")
-        for path, watched in sorted(self._iterators.items(), key=lambda pair: pair[1].precedence, reverse=True):
-            if path in stored["iterators"]:
-                _advance(path, watched, stored["iterators"][path]["progress"])
-        for path, position in stored["files"].items():
-            if (file := self._files.get(path)) is not None and _read_position(file) is not None:
-                file.seek(position)
+    def finish_replay(self, replay_loaders: Callable[[], None], restore_values: Callable[[], None]) -> None:
+        """Move the iterators to their stored positions. The caller then restores the RNGs and the other values.
 
-    def close(self) -> None:
-        """Stop counting."""
-        for code in self._codes.values():
-            watch_code(code, {})
+        Args:
+            replay_loaders: Moves the loaders' iterators, which only works after their wrappers have been advanced.
+            restore_values: Gives the script the checkpoint's values, including `recipes`.
+        """
+        self._advance_known(around_loaders=True)
+        self._advance_queues(self._stored.get("taken", {}))
+        replay_loaders()
+        self._made = {path: iter(()) for path in self._stored.get("ended", ()) if path in self._found}
+        if self._stored.get("has_recipes"):
+            restore_values()
+        for path, recipe in [*self.recipes.items()]:
+            with suppress(Exception):  # a file may be gone, or a function edited. If that matters, the check will tell
+                self._made[path] = self._maker.follow(recipe)
+        self._advance_known(around_loaders=False)
+        self._stored = {}
+        self._counts.stored_logs = {}
 
-    def _watch(self, path: str, iterator: Any) -> _WatchedIterator | None:
-        if not (sources := _sources_of(iterator)):
-            return None
-        generators = [each for each in sources if isinstance(each, types.GeneratorType)]
-        if not all(map(self._count_items, generators)):
-            return None
-        counted = [self._counted[id(each.gi_frame)] for each in generators]
-        for each, log in zip(counted, self._stored["iterators"].get(path, {}).get("logs", ()), strict=False):
-            each.load_state_dict(log)
-        return _WatchedIterator(iterator, counted, [each for each in sources if each not in generators])
+    def assign_made(self) -> None:
+        """Put the iterators that `finish_replay` has made into their variables, once all other values are restored."""
+        for path, iterator in self._made.items():
+            assign_on_stack(path, iterator)
+        self._made = {}
 
-    def _count_items(self, generator: Any) -> bool:
-        """Begin to count a generator's items, unless that has begun. Return False if that is impossible."""
-        if generator.gi_running or generator.gi_frame is None or MARKER in generator.gi_frame.f_locals:
-            return False
-        if not self._counted_of(generator.gi_frame):
-            self._counted[id(generator.gi_frame)] = _CountedGenerator(generator)
-        events = sys.monitoring.events
-        callbacks = dict.fromkeys((events.PY_START, events.PY_RESUME), self._on_resume)
-        callbacks |= dict.fromkeys((events.PY_YIELD, events.PY_RETURN), self._on_suspend)
-        self._codes[id(generator.gi_code)] = generator.gi_code
-        return watch_code(generator.gi_code, callbacks)
+    def _advance_queues(self, counts: dict[str, int]) -> None:
+        for path, value in self._known().items():
+            if path in counts and is_bounded_queue(value):
+                self._queues.advance(value, counts[path])
+        self.await_prefetching()
 
-    def _counted_of(self, frame: types.FrameType) -> _CountedGenerator | None:
-        counted = self._counted.get(id(frame))
-        return counted if counted and getattr(counted.generator(), "gi_frame", None) is frame else None
-
-    def _on_resume(self, frame: types.FrameType) -> None:
-        if not ((counted := self._counted_of(frame)) and counted.is_repeatable):
-            return
-        if threading.get_ident() != self._thread:
-            counted.is_repeatable = False
-        elif self._running is None:
-            self._running = counted
-            counted.on_resume()
-
-    def _on_suspend(self, frame: types.FrameType) -> None:
-        if self._running is not None and self._counted.get(id(frame)) is self._running:
-            self._running.on_suspend()
-            self._running = None
+    def _advance_known(self, around_loaders: bool) -> None:
+        stored = self._stored.get("iterators", {})
+        known = {path: value for path, value in self._known().items() if path in stored and _is_iterator(value)}
+        # One that reads another must be advanced first.
+        order = sorted(known, key=lambda path: _precedence(known[path]), reverse=True)
+        for path in order:
+            if stored[path]["reads_loader"] == around_loaders:
+                advance(known[path], Position(*stored[path]["position"]), self._counts.begin_step)
 
 
-def _advance(path: str, watched: _WatchedIterator, progress: int) -> None:
-    iterator = watched.iterator()
-    try:
-        with replaying(max(0, progress - watched.progress())) as note_item:
-            while watched.progress() < progress and next(iterator, _EXHAUSTED) is not _EXHAUSTED:
-                note_item()
-    except Exception as e:  # the user's code, which may expect values from `send`
-        logger.warning(f"warning: {path} couldn't be advanced to its position: {type(e).__name__}: {e}")
+def _is_iterator(value: Any) -> bool:
+    """Return whether a value is an iterator or a file, other than one of a loader, which this must not keep alive."""
+    return isinstance(value, Iterator | io.IOBase) and not isinstance(value, ObservedIterator)
 
 
-def _sources_of(iterator: Any) -> list[Any]:
-    """Return an iterator's sources, or nothing unless all of its progress can be measured."""
-    if type(iterator) in _WRAPPERS:
-        sources = [*map(_sources_of, _wrapped_by(iterator))]
-        return [*itertools.chain(*sources)] if all(sources) else []
-    if isinstance(iterator, types.GeneratorType):
-        return [iterator]
-    if type(iterator) is itertools.count:
-        with suppress(ValueError):  # it counts with other numbers than integers and floats
-            return [iterator] if _stride_of(iterator) else []
-    return [iterator] if _has_length(iterator) else []
+def _reference(value: Any) -> Callable[[], Any]:
+    return weakref.ref(value) if type(value).__weakrefoffset__ else lambda: value
 
 
-def _has_length(value: Any) -> bool:
-    """Return whether a value is a built-in iterator that knows how many items remain."""
-    is_builtin = type(value).__module__ in ("builtins", "collections")
-    return is_builtin and isinstance(value, Iterator) and operator.length_hint(value, -1) >= 0
+def _is_exhausted(iterator: Any) -> bool:
+    return isinstance(iterator, GeneratorType) and iterator.gi_frame is None
 
 
-def _wrapped_by(iterator: Any) -> list[Any]:
-    """Return the iterators that one of `_WRAPPERS` reads."""
-    referents = gc.get_referents(iterator) if type(iterator) in _WRAPPERS else ()
-    held = (part for each in referents for part in (each if type(each) is tuple else [each]))
-    return [part for part in held if isinstance(part, Iterator)]
+def _generators_in(iterator: Any) -> list[Any]:
+    return [part for part in parts_of(iterator) if isinstance(part, GeneratorType)]
 
 
-def _depth_of(iterator: Any) -> int:
-    return 1 + max(map(_depth_of, _wrapped_by(iterator)), default=0)
+def _cycled_parts(iterator: Any) -> list[Any]:
+    return [part for cycle in parts_of(iterator) if type(cycle) is itertools.cycle for part in parts_of(cycle)]
 
 
-def _position_of(source: Any) -> float:
-    """Return a number that changes by `_stride_of` with each item of a source that isn't a generator."""
-    return _count_arguments(source)[0] if type(source) is itertools.count else operator.length_hint(source)
+def _precedence(iterator: Any) -> tuple[bool, int]:
+    """Return a key that is larger for an iterator than for those that it reads."""
+    return bool(_generators_in(iterator)), len(_sources_of(iterator, depth=4))
 
 
-def _stride_of(source: Any) -> float:
-    return abs(_count_arguments(source)[1]) if type(source) is itertools.count else 1
+def _sources_of(iterator: Any, depth: int) -> set[int]:
+    """Return the ids of the iterators that one wraps, or that its generators have in variables or name as globals."""
+    sources = parts_of(iterator)[1:]
+    for frame in filter(None, (each.gi_frame for each in _generators_in(iterator))):
+        named = [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
+        sources += [each for each in named if _is_iterator(each) and each is not iterator]
+    deeper = [_sources_of(each, depth - 1) for each in sources] if depth else []
+    return set(map(id, sources)).union(*deeper)
 
 
-def _count_arguments(counter: Any) -> tuple[float, float]:
-    """Return the next item and the step of `itertools.count`, which only its `repr` shows."""
-    start, _, step = repr(counter).removeprefix("count(").removesuffix(")").partition(", ")
-    return float(start), float(step or 1)
-
-
-def _read_position(file: io.IOBase) -> int | None:
-    """Return the position of a file that is only being read, or None for any other, or if Python can't tell it."""
-    with suppress(OSError, ValueError):  # it is closed, or a text file whose lines are read by `next`
-        return file.tell() if file.readable() and not file.writable() and file.seekable() else None
-    return None
+def _generator_codes(values: Iterable[Any]) -> list[CodeType]:
+    """Return the code of the script's generator functions and methods that are in its modules or among some values."""
+    modules = [module for name, module in [*sys.modules.items()] if is_user_module(name)]
+    candidates = [*values, *(value for module in modules for value in getattr(module, "__dict__", {}).values())]
+    classes = {each if issubclass(type(each), type) else type(each) for each in candidates}
+    candidates += [member for cls in classes if is_user_module(cls.__module__) for member in vars(cls).values()]
+    functions = [each for each in candidates if type(each) is FunctionType and inspect.isgeneratorfunction(each)]
+    return [each.__code__ for each in functions if is_user_module(each.__module__)]

@@ -1,5 +1,6 @@
 """Observes all of a script's loaders, and saves and restores their positions. `__init__.py` has the contract."""
 
+import io
 import itertools
 import sys
 import threading
@@ -15,7 +16,13 @@ from torch.utils.data import DataLoader, get_worker_info
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from outlast.programs.data.positions.loader_pass import LoaderPass
-from outlast.programs.data.positions.observed_iterator import ObservedIterator, ObservedLoader, next_index, running
+from outlast.programs.data.positions.observed_iterator import (
+    ObservedIterator,
+    ObservedLoader,
+    Rereading,
+    next_index,
+    running,
+)
 from outlast.programs.data.positions.readers import (
     MARKER,
     Reader,
@@ -25,14 +32,25 @@ from outlast.programs.data.positions.readers import (
 )
 from outlast.programs.data.streams.state_encoding import decode_state, encode_state
 from outlast.utils.import_hooks import patched_when_imported
-from outlast.utils.messages.log import logger
 from outlast.utils.patching import replaced
 
-_INEXACT = "so a restart may continue with other batches"
+_KEPT_RANDOM_BATCHES = (
+    "has batches that the script keeps, and whose random numbers come from a generator that training uses too"
+)
+_NUM_UNFORGOTTEN = 8
+"""How many of a loader's latest passes may be forgotten when it begins another. A checkpoint looks at all."""
+_MAX_SUMMARY_BYTES = 32 << 20
+"""How much a checkpoint may grow for the slow way. A pass usually takes about ten kilobytes."""
 
 
 class LoaderPositions:
-    """The positions of all loaders that a script iterates."""
+    """The positions of all loaders that a script iterates.
+
+    Attributes:
+        needs_slow_way: What earlier resumes have shown: whether only the slow way gives the right batches, or None.
+        has_stored_reads: Whether the loaded state has anything for the slow way to read.
+        rereadings: The batches with a known hash that the last replay has read again.
+    """
 
     def __init__(self) -> None:
         self._sources = weakref.WeakKeyDictionary[Any, ObservedLoader]()
@@ -48,13 +66,17 @@ class LoaderPositions:
         """A serial number of the items that the loops have asked for."""
         self._thread = threading.get_ident()
         self._unstored = weakref.WeakSet[LoaderPass]()
-        """The passes that are abandoned, or of which nothing tells how many batches have been used."""
+        """The passes that are abandoned, or that another thread reads ahead, and reads again after a restart."""
         self._stored: dict[str, Any] | None = None
         self._kept_loaders = weakref.WeakKeyDictionary[ObservedIterator, Any]()
         """The loaders of the iterators that may yet be restored, in case the script drops them."""
-        self._problems = dict[tuple[str, str], None]()
-        """What the next checkpoint must warn of."""
-        self._warned = set[tuple[str, str]]()
+        self._lost = dict[str, str]()
+        self._replayed = list[tuple[Reader, Reader]]()
+        """Each reader that the last replay has moved, with the stored one."""
+        self._on_slow_read: Callable[[], None] | None = None
+        self.needs_slow_way: bool | None = None
+        self.has_stored_reads = False
+        self.rereadings = list[Rereading]()
         self.stand_ins = dict[str, Any]()
         self.on_batch: Callable[[Any], None] = lambda _: None
         """Called with each batch that a loader delivers, except in a replay."""
@@ -69,9 +91,6 @@ class LoaderPositions:
 
         def draw(inner: Any) -> Any:
             iterator = getattr(running, "iterator", None)
-            if iterator is None and get_worker_info() is None:
-                description = f"the DataLoader of {type(inner._dataset).__name__}"
-                self._problems[description, f"creates its iterator in its own way, {_INEXACT}"] = None
             is_observed = iterator is not None and inner._dataset is iterator.source.dataset
             return iterator.draw(inner) if is_observed else next_index(inner)  # pyright: ignore
 
@@ -89,6 +108,7 @@ class LoaderPositions:
             self._kept_loaders.clear()
         elif stored := self._stored["loops"].pop(depth, None):
             self._end_stand_ins()
+            self._adopt_cycled_passes()
             loop.begin_replay(stored)
             for generator, num_reads in stored.entered.items():
                 self._replay_generator(generator, num_reads)
@@ -117,47 +137,93 @@ class LoaderPositions:
         return isinstance(value, ObservedIterator) or (frame is not None and MARKER in frame.f_locals)
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """Return the positions, and warn of those that a restart can't restore."""
+        """Return the positions."""
         sources = self._keyed_sources()
         loops = dict(self._loops)
         generators = self._named_generators()
         readers = [*generators, *loops.values()]
         for reader in readers:
-            self._check_reader(reader, is_loop=reader not in generators)
+            reader.forget_old_passes()
+        for loop in loops.values():
+            for record in loop.passes:
+                if len(loop.sizes) > 1 or record.is_kept():
+                    record.is_read_again = record.created is not None
         loaders = {}
         orders = dict[LoaderPass, Any]()
         for key, source in sources.items():
             if "inputs" in vars(source):
-                records = [source.claimable] if source.claimable else []
-                records += [each.record for each in source.iterators.values() if each.record not in records]
-                records = [record for record in records if record not in self._unstored]
+                records = [record for record in source.open_passes() if record not in self._unstored]
                 orders |= dict.fromkeys(records, source.inputs.copy_orders() if records else {})
-                inputs = source.inputs.read()
-                loaders[key] = {"inputs": inputs, "initial": source.inputs.initial_numbers(), "passes": records}
-        passes = [*dict.fromkeys([*orders, *(record for reader in readers for record in reader.passes)])]
-        for record in passes:
-            self._check_draws(record)
-        for description, problem in [*self._problems]:
-            self.warn(description, problem)
+                self._forget_finished(source, source.passes)
+                loaders[key] = {
+                    "inputs": source.inputs.read(),
+                    "initial": source.inputs.initial_numbers(),
+                    "passes": records,
+                    "history": source.history(),
+                }
+        others = [*(each.passes for each in readers), *(each["history"] for each in loaders.values())]
+        passes = [*dict.fromkeys(itertools.chain(orders, *others))]
+        self._lost = {each.description: _KEPT_RANDOM_BATCHES for each in passes if each.has_lost_batches()}
         numbers = {each: number for number, each in enumerate([*passes, *generators])}
+        for loader in loaders.values():
+            loader |= {name: [numbers[record] for record in loader[name]] for name in ("passes", "history")}
+        summaries = [record.summary for record in passes]
+        if sum(map(len, summaries)) > _MAX_SUMMARY_BYTES:
+            summaries = []
         state = {
             "passes": [record.state_dict(orders.get(record, {})) for record in passes],
             "generators": [reader.state_dict(numbers) for reader in generators],
             "loops": {depth: reader.state_dict(numbers) for depth, reader in loops.items()},
-            "loaders": {key: each | {"passes": [numbers[p] for p in each["passes"]]} for key, each in loaders.items()},
+            "loaders": loaders,
+            "summary_sizes": [*map(len, summaries)],
+            "needs_slow_way": self.needs_slow_way,
         }
-        return {"encoded": torch.frombuffer(bytearray(encode_state(state)), dtype=torch.uint8)}
+        # The summaries are compressed already, and encoding them again would make each checkpoint slower than the last.
+        parts = {"encoded": encode_state(state), "summaries": b"".join(summaries)}
+        return {name: torch.frombuffer(bytearray(part), dtype=torch.uint8) for name, part in parts.items() if part}
+
+    def lost_values(self) -> dict[str, str]:
+        """Return the loaders that the last `state_dict` certainly can't restore, each with a clause that says why."""
+        return dict(self._lost)
 
     def load_state_dict(self, state: dict[str, torch.Tensor]) -> None:
         """Begin the replay of an earlier process's `state_dict`."""
-        stored = decode_state(state["encoded"].cpu().numpy().tobytes())
-        objects: list[Any] = [*map(LoaderPass.from_state_dict, stored["passes"])]
-        generators = [Reader.from_state_dict(each, objects) for each in stored["generators"]]
-        objects += generators
+        parts = {name: tensor.cpu().numpy().tobytes() for name, tensor in state.items()}
+        stored = decode_state(parts["encoded"])
+        passes = [*map(LoaderPass.from_state_dict, stored["passes"])]
+        summaries = io.BytesIO(parts.get("summaries", b""))
+        for record, size in zip(passes, stored.get("summary_sizes", ()), strict=False):
+            record.summary = summaries.read(size)
+        generators = [Reader.from_state_dict(each, passes) for each in stored["generators"]]
         for loader in stored["loaders"].values():
-            loader["passes"] = [objects[number] for number in loader["passes"]]
+            loader |= {name: [passes[number] for number in loader.get(name, ())] for name in ("passes", "history")}
+        objects = [*passes, *generators]
         loops = {depth: Reader.from_state_dict(each, objects) for depth, each in stored["loops"].items()}
-        self._stored = {"loaders": stored["loaders"], "generators": generators, "loops": loops}
+        self._stored = {"loaders": stored["loaders"], "generators": generators, "loops": loops, "passes": passes}
+        self.needs_slow_way = stored.get("needs_slow_way")
+        self.has_stored_reads = any(record.count for record in passes)
+        self.rereadings = []
+
+    def take_slow_way(self, on_read: Callable[[], None], has_time: Callable[[], bool]) -> None:
+        """Make the replay really read all batches, and begin with the earlier passes of the loaders that exist.
+
+        Args:
+            on_read: Called before each read.
+            has_time: Returns whether to read a further earlier pass. Later ones matter more, so it may have to give up.
+        """
+        assert self._stored is not None
+        self._on_slow_read = on_read
+        self.needs_slow_way = True
+        for record in self._stored["passes"]:
+            record.recall()
+        readers = [*self._stored["generators"], *self._stored["loops"].values()]
+        replayed = {record for reader in readers for record in reader.passes}
+        for key, source in self._keyed_sources().items():
+            stored = self._stored["loaders"].get(key)
+            if stored and source.loader() is not None:
+                source.inputs.load_initial_numbers(stored["initial"])
+                with source.inputs.preserved():
+                    source.read_history(stored["history"], {*replayed, *stored["passes"]}, has_time)
 
     def finish_replay(self) -> None:
         """Move all iterators that aren't at their stored positions yet, and restore the loaders' generators."""
@@ -165,26 +231,43 @@ class LoaderPositions:
             return
         self._end_stand_ins()
         for generator in self._stored["generators"]:
-            self._replay_generator(generator, generator.num_reads)
+            self._replay_generator(generator, generator.num_reads, generator.num_later_items)
         readers = [*self._loops.values(), *self._generators.values()]
+        self._replayed = [(reader, reader.stored) for reader in readers if reader.stored and reader.stored.passes]
         for reader in readers:
-            if (stored := reader.stored) and stored.passes and not reader.is_like(stored):
-                problem = "is wrapped in code whose state the restart didn't reproduce, so the batches may differ"
-                self.warn(stored.passes[-1].description, problem)
             reader.stored = None
         replayed = {record for reader in readers for record in reader.passes}
         sources = self._keyed_sources()
         for key, stored in self._stored["loaders"].items():
-            records = [record for record in stored["passes"] if record not in replayed]
             if key in sources and sources[key].loader() is not None:
+                records = [record for record in stored["passes"] if record not in replayed and not record.is_cycled]
                 self._restore_loader(sources[key], stored, records)
-            elif (key[0], 0) in sources:  # it is an earlier epoch's loader, which something had kept alive
-                continue
-            elif any(record.spans_steps and not record.has_ended for record in records):
-                self.warn(key[0], "didn't exist when training resumed, so it starts over. Create it before the loop")
+        for record in self._stored["passes"]:
+            if record.summary:
+                record.forget()
         self._stored = None
+        self._on_slow_read = None
         self._kept_loaders.clear()
         self.stand_ins.clear()
+
+    def has_other_wrappers(self) -> bool:
+        """Return whether the last replay has left a wrapper with other counters or buffers than it first had."""
+        return not all(reader.is_like(stored) for reader, stored in self._replayed)
+
+    def end_comparison(self) -> None:
+        """Release what `rereadings` and `has_other_wrappers` refer to."""
+        self.rereadings = []
+        self._replayed = []
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether a replay is under way that takes the slow way."""
+        return self._on_slow_read is not None
+
+    def on_slow_read(self) -> None:
+        """Note that the slow way is about to read a batch."""
+        if self._on_slow_read and threading.get_ident() == self._thread:
+            self._on_slow_read()
 
     @property
     def is_replaying(self) -> bool:
@@ -196,14 +279,20 @@ class LoaderPositions:
         if iterator.position < iterator.num_stand_ins:  # the path of nearly all reads of a replay, so it is short
             for reader in iterator.readers:
                 reader.num_reads += 1
+                reader.num_later_items = 0
             return 0
         if (loader := iterator.source.loader()) is not None:
             self.num_workers = loader.num_workers
             self.has_unordered_workers = loader.num_workers > 1 and not loader.in_order
         if threading.get_ident() != self._thread:
-            self._problems[iterator.record.description, f"is read ahead by another thread, {_INEXACT}"] = None
+            iterator.record.thread = threading.current_thread()
             self._unstored.add(iterator.record)
             return 0
+        if iterator.is_cycled:
+            iterator.record.is_cycled = True
+            return 1
+        if not iterator.position and self._stored is None:
+            self._forget_finished(iterator.source, iterator.source.passes[-_NUM_UNFORGOTTEN:])
         active = self._active
         reference = self._generator_of.get(iterator.record) or self._reader_of(outermost_generator(sys._getframe(2)))
         generator = reference()
@@ -229,12 +318,6 @@ class LoaderPositions:
             loop.count_read(record, iterator.position, self._item)
         iterator.readers = readers if iterator.position < record.count else []
         return max((reader.num_recent for reader in readers), default=1)
-
-    def warn(self, description: str, problem: str) -> None:
-        """Tell the user of a loader's problem, once."""
-        if (description, problem) not in self._warned:
-            self._warned.add((description, problem))
-            logger.warning(f"warning: {description} {problem}")
 
     @contextmanager
     def _observing(self, cls: Any) -> Iterator[None]:
@@ -276,12 +359,10 @@ class LoaderPositions:
         iterator = ObservedIterator(source, create, self)
         if self._stored is not None or self._item == 0:
             self._kept_loaders[iterator] = loader
-        if loader.num_workers > 1 and not loader.in_order:
-            self._problems[source.describe(), f"has in_order=False, {_INEXACT}"] = None
         if record := source.claimable:
             iterator.follow(record, record.count)
             source.claimable = None
-        if not self.is_replaying:
+        if not (self.is_replaying or self.is_slow):
             iterator.catch_up()
         return iterator
 
@@ -303,7 +384,7 @@ class LoaderPositions:
         return weakref.ref(reader)
 
     def _named_generators(self) -> list[Reader]:
-        """Return the generators around loaders that the script's variables lead to. Note a problem with any other."""
+        """Return the generators around loaders that the script's variables lead to."""
         entered = {generator: count for loop in self._loops.values() for generator, count in loop.entered.items()}
         generators = [*self._generators.values()]
         # The replay of a loop is enough for a generator that only this loop has read.
@@ -317,27 +398,27 @@ class LoaderPositions:
                 self._unstored.update(reader.passes)
                 reader.path = ""
                 del self._generators[id(reader)]
-        for reader in unknown:
-            if not reader.path and (reader in entered or reader.spans_steps()):
-                problem = f"is wrapped in a generator that no variable of the script leads to, {_INEXACT}"
-                self._problems[reader.passes[-1].description, problem] = None
         return [reader for reader in generators if reader.path]
 
-    def _check_reader(self, reader: Reader, is_loop: bool) -> None:
-        """Decide which passes of a reader a replay must read completely, and note where even that isn't exact."""
-        reader.forget_old_passes()
-        for record in reader.passes:
-            if len(reader.sizes) > 1 or record.is_kept():
-                record.is_read_again = is_loop and record.created is not None
-                if not record.is_read_again or (record.draws_in_main and not record.stream_draws.num_calls):
-                    problem = f"is wrapped in code that keeps or filters its batches, {_INEXACT}"
-                    self._problems[record.description, problem] = None
+    def _forget_finished(self, source: ObservedLoader, records: list[LoaderPass]) -> None:
+        """Forget those of a loader's passes that neither an iterator nor a reader refers to."""
+        readers = [*self._loops.values(), *self._generators.values()]
+        open_passes = source.open_passes()
+        for record in records:
+            is_needed = record in open_passes or any(record in reader.known for reader in readers)
+            if record.created is not None and not is_needed:
+                record.forget()
 
-    def _check_draws(self, record: LoaderPass) -> None:
-        has_own_state = any(state.get("saved") for state in record.worker_states.values())
-        if record.sampler_draws.has_gap or (record.stream_draws.has_gap and not has_own_state):
-            problem = f"keeps drawing from a generator that other code uses too, {_INEXACT}. Give it its own generator"
-            self._problems[record.description, problem] = None
+    def _adopt_cycled_passes(self) -> None:
+        """Give the iterators inside an `itertools.cycle` their records, before anything advances that."""
+        assert self._stored is not None
+        for key, source in self._keyed_sources().items():
+            records = [each for each in self._stored["loaders"].get(key, {}).get("passes", ()) if each.is_cycled]
+            iterators = [each for each in source.iterators.values() if each.is_cycled]
+            for iterator, record in zip(reversed(iterators), reversed(records), strict=False):
+                if iterator.record is not record:
+                    source.inputs.load_initial_numbers(self._stored["loaders"][key]["initial"])
+                    iterator.follow(record, iterator.position)
 
     def _follow_next_pass(self, iterator: ObservedIterator, stored: Reader, index: int) -> None:
         """Make an iterator repeat the pass that an earlier process's reader had at a given index."""
@@ -349,15 +430,11 @@ class LoaderPositions:
                 if record in loader["passes"] or (description == record.description and not record.spans_steps):
                     iterator.source.inputs.load_initial_numbers(loader["initial"])
 
-    def _replay_generator(self, stored: Reader, num_reads: int) -> None:
-        """Advance the generator that is in a stored one's place, until it has made a given number of reads."""
+    def _replay_generator(self, stored: Reader, num_reads: int, num_later_items: int = 0) -> None:
+        """Advance the generator that is in a stored one's place by some reads, and then by some further items."""
         assert self._stored is not None
         if (generator := find_generator(stored.path, [each.path for each in self._stored["generators"]])) is None:
-            # A generator that the script creates later continues the pass, but without its own counters and buffers.
-            if stored.spans_steps() and any(type(each) is int for each in stored.variables.values()):
-                problem = f"was read through {stored.path}, which didn't exist when training resumed. Create it earlier"
-                self.warn(stored.passes[-1].description, problem)
-            return
+            return  # one that the script creates later continues the pass
         reader = self._reader_of(generator.gi_frame)()
         assert reader is not None
         if reader.stored is None:
@@ -367,6 +444,8 @@ class LoaderPositions:
         with self._reading(reader):
             while reader.num_reads < num_reads and next(generator, MARKER) is not MARKER:
                 pass
+            for _ in range(num_later_items - reader.num_later_items):
+                next(generator, None)
         self._end_stand_ins()
 
     def _end_stand_ins(self) -> None:
@@ -394,7 +473,10 @@ class LoaderPositions:
     def _restore_loader(self, source: ObservedLoader, stored: dict[str, Any], records: list[LoaderPass]) -> None:
         """Restore a loader's inputs, and give those of its passes that weren't replayed to its other iterators."""
         loader = source.loader()
-        unused = [iterator for iterator in source.iterators.values() if not iterator.is_restored]
+        source.passes = [*stored["history"], *(record for record in source.passes if record.thread)]
+        iterators = [each for each in source.iterators.values() if not (each.is_cycled or each.record.thread)]
+        unused = [iterator for iterator in iterators if not iterator.is_restored]
+        records = [record for record in records if all(record is not each.record for each in iterators)]
         for record in reversed(records):
             if not unused and loader is not None:
                 if loader.persistent_workers and loader._iterator is None:
@@ -408,8 +490,10 @@ class LoaderPositions:
             if record.count and getattr(loader, "_initial_iter_for_state_dict", False):
                 vars(loader)["_initial_iter_for_state_dict"] = False  # or torchdata would take this for its next pass
         source.inputs.load_initial_numbers(stored["initial"])
-        for iterator in [each for each in source.iterators.values() if each.is_restored]:
+        for iterator in [each for each in source.iterators.values() if each.is_restored and not each.is_cycled]:
             iterator.position = iterator.record.count
             if not iterator.record.has_ended:
+                iterator.read_last_again()
+            if not iterator.record.has_ended or (self.is_slow and not iterator.record.summary):
                 iterator.catch_up()
         source.inputs.load(stored["inputs"])

@@ -5,6 +5,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Protocol
 
@@ -12,20 +13,33 @@ import torch
 from torch.utils.data import _DatasetKind
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.data.batch_contents import hash_on_host
 from outlast.programs.data.positions.fetching import Delivery, ObservedFetcher, WorkerSetup, WorkerState
-from outlast.programs.data.positions.inputs import LoaderInputs, Values, is_same
+from outlast.programs.data.positions.inputs import LoaderInputs, Values
 from outlast.programs.data.positions.loader_pass import LoaderPass
 from outlast.utils.patching import replaced
 
+_MAX_HISTORY = 2000
+"""How many of a loader's passes the slow way can read again."""
 _WORKER_START_TIMEOUT_S = 600
-_OTHER_BATCHES = (
-    "gives other batches than before the restart. Seed its sampler and its dataset, and keep its data fixed"
-)
-_OTHER_WORKERS = "has another num_workers than before the restart, so its workers' random numbers and streams differ"
 next_index = _BaseDataLoaderIter._next_index
 running = threading.local()
 """Its attribute `iterator` is the `ObservedIterator` that is running torch's code in this thread, if any."""
+
+
+@dataclass
+class Rereading:
+    """A batch that a replay has read again.
+
+    Attributes:
+        expected: Its hash in the earlier process.
+        found: Its hash now.
+        repeat: Reads the same samples with the same inputs once more and returns their hash, if that is possible.
+    """
+
+    expected: str
+    found: str
+    repeat: Callable[[], str] | None
 
 
 class Observer(Protocol):
@@ -36,6 +50,13 @@ class Observer(Protocol):
         """Whether a loop or a generator is being moved to its stored position right now."""
         ...
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether the replay takes the slow way."""
+        ...
+
+    rereadings: list[Rereading]
+    """The batches with a known hash that have been read again."""
     stand_ins: dict[str, Any]
     """A batch of each loader that has been replayed, by its description."""
     on_batch: Callable[[Any], None]
@@ -45,8 +66,8 @@ class Observer(Protocol):
         """Note a read, and give a replayed iterator its record. Return how many recent reads the record must keep."""
         ...
 
-    def warn(self, description: str, problem: str) -> None:
-        """Tell the user of a loader's problem, once."""
+    def on_slow_read(self) -> None:
+        """Note that the slow way is about to read a batch."""
         ...
 
 
@@ -59,6 +80,8 @@ class ObservedLoader:
         self.is_stream = loader._dataset_kind == _DatasetKind.Iterable
         self.iterators = weakref.WeakValueDictionary[int, ObservedIterator]()
         """Its iterators, from the oldest to the newest."""
+        self.passes = list[LoaderPass]()
+        """Its first passes in all processes so far."""
         self.claimable: LoaderPass | None = None
         """A restored pass that the next iterator continues, because the script creates that only when it needs it."""
         self._batch_size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
@@ -68,6 +91,47 @@ class ObservedLoader:
         """The loader's inputs. They are searched on first use, which must be while the loader exists."""
         loader: Any = self.loader()
         return LoaderInputs(loader.dataset, loader.collate_fn, loader._index_sampler, loader.generator)
+
+    def open_passes(self) -> list[LoaderPass]:
+        """Return the passes that an iterator has, or that the next one will have."""
+        records = [self.claimable, *(each.record for each in self.iterators.values())]
+        return [record for record in dict.fromkeys(records) if record]
+
+    def history(self) -> list[LoaderPass]:
+        """Return the passes that can have left state in the dataset or in its workers.
+
+        Those of the latest prefetching thread are missing, because a restarted script reads them anyway.
+        """
+        loader = self.loader()
+        if loader is None or (loader.num_workers and not loader.persistent_workers):
+            return []
+        latest = self.passes[-1].thread if self.passes else None
+        return [record for record in self.passes if latest is None or record.thread is not latest]
+
+    def read_history(self, history: list[LoaderPass], later: set[LoaderPass], has_time: Callable[[], bool]) -> None:
+        """Read an earlier process's `history` again, except for the passes that the replay will come to.
+
+        This process has begun its first passes already, if the script reads its loader before training.
+        """
+        loader: Any = self.loader()
+        own_passes = [*self.passes]
+        for index, record in enumerate(history):
+            if index < len(own_passes):
+                iterator = next((each for each in self.iterators.values() if each.record is own_passes[index]), None)
+                if iterator is None:
+                    continue
+                iterator.adopt(record)
+            elif record in later or record.created is None or not has_time():
+                continue
+            else:
+                iterator = loader._iterator or loader._get_iterator()
+                if loader.persistent_workers:
+                    loader._iterator = iterator
+                iterator.follow(record, 0)
+            if record not in later:
+                iterator.position = record.count
+                iterator.catch_up()
+                iterator.is_restored = False
 
     def describe(self) -> str:
         """Return words by which both the user and a restarted process can recognize the loader."""
@@ -91,6 +155,7 @@ class ObservedIterator:
         record: The current pass.
         position: How many batches the script has taken from the pass. It is behind `record.count` in a replay.
         is_restored: Whether `record` was recorded by an earlier process.
+        is_cycled: Whether an `itertools.cycle` in a variable reads it, and so needs all of its batches again.
         num_stand_ins: The position up to which a replay that has begun continues with stand-ins.
         readers: The loop and the generator for which the observer counts those.
     """
@@ -101,6 +166,8 @@ class ObservedIterator:
         self._observer = observer
         self._inner: Any = None
         self._start_queue: Any = None
+        self._last_index: Any = None
+        self.is_cycled = False
         self._inputs_now: Values | None = None
         """The inputs at the start of a read, until the sampler is called."""
         self._is_muted = False
@@ -141,23 +208,21 @@ class ObservedIterator:
         self.source.inputs.refresh(record.count)
         inputs = self._inputs_now = self.source.inputs.read()
         try:
-            batch, state = self._read()
+            batch, state, batch_hash = self._read()
         except StopIteration:
             record.has_ended = True
             record.ended = record.ended or inputs
             raise
         except Exception:  # a script may skip a bad sample, and continue
-            record.add(inputs, None, num_recent)
+            record.add(inputs, None, "", num_recent)
             self.position += 1
             raise
         finally:
             self._inputs_now = None
         self._observer.on_batch(batch)
         record.watch(record.count, batch)
-        record.add(inputs, state, num_recent)
+        record.add(inputs, state, batch_hash, num_recent)
         self.position += 1
-        if record.count == 2 and not record.num_workers:  # the first read also includes the sampler's shuffle
-            record.draws_in_main = not is_same(inputs, self.source.inputs.read())
         return batch
 
     def _reset(self, loader: Any, first_iter: bool = False) -> None:
@@ -165,7 +230,7 @@ class ObservedIterator:
         if self.source.claimable is self.record:
             self.source.claimable = None
             return
-        is_deferred = self._observer.is_replaying
+        is_deferred = self._observer.is_replaying or self._observer.is_slow
         if not is_deferred:
             self.catch_up()
         created = self.record.created
@@ -192,6 +257,22 @@ class ObservedIterator:
         self._num_skipped = 0
         self._peeked = list[Any]()
 
+    def adopt(self, record: LoaderPass) -> None:
+        """Continue the open pass from where it is, with an earlier process's record of the same pass."""
+        if self.source.is_stream and not self.record.num_workers:  # its fetcher has the log
+            vars(self.record.stream_draws).update(vars(record.stream_draws))
+            record.stream_draws = self.record.stream_draws
+        progress = self._num_read, self._num_drawn
+        self.follow(record, self.position)
+        self._num_read, self._num_drawn = progress
+
+    def read_last_again(self) -> None:
+        """Read the record's last batch again, in order to compare it, unless the replay has done so."""
+        number = self.record.count - 1
+        if self._num_read != self.record.count and self.record.hash_of(number):
+            with self.source.inputs.preserved():
+                self._read_again(number)
+
     def catch_up(self) -> None:
         """Make sure that torch's iterator exists, and is at the end of the record."""
         record = self.record
@@ -200,7 +281,7 @@ class ObservedIterator:
             self._open(0)
         elif self._num_read != record.count:
             with self.source.inputs.preserved():
-                self._open(record.count)
+                self._move_to(record.count)
                 if record.has_ended:
                     next(iter(self._read, None), None)
 
@@ -213,15 +294,11 @@ class ObservedIterator:
         if self.source.is_stream:
             return next_index(inner)
         log = self.record.sampler_draws
-        num_recorded = log.num_calls
         now = self._inputs_now
         self._inputs_now = None
         index = log.call(self._num_drawn, partial(next_index, inner), self.source.inputs, is_sampler=True, now=now)
         self._num_drawn += 1
-        if self._num_drawn > num_recorded:
-            self.record.last_index = index
-        elif self._num_drawn == num_recorded and hash_batch(index) != self.record.index_hash:
-            self._observer.warn(self.record.description, _OTHER_BATCHES)
+        self._last_index = index
         return index
 
     def _skip(self, inner: Any) -> None:
@@ -251,20 +328,53 @@ class ObservedIterator:
         self.record.num_workers = loader.num_workers
         self.record.created = inputs.read()
         self.record.orders = inputs.copy_orders()
+        if len(self.source.passes) < _MAX_HISTORY:
+            self.source.passes.append(self.record)
 
-    def _open(self, count: int) -> None:
-        """Create torch's iterator, as it was after `count` batches of the record."""
+    def _move_to(self, count: int) -> None:
+        """Bring torch's iterator to where it was after `count` batches of the record."""
+        record = self.record
+        is_slow = self._observer.is_slow
+        is_near = self._num_read is not None and (is_slow or self._num_read >= record.num_settled)
+        if self._num_read is None or self._num_read > count or (count >= record.num_settled and not is_near):
+            is_known = count >= record.num_settled and (not self.source.is_stream or record.worker_states_at(count))
+            self._open(count if is_known and not is_slow else 0)
+        assert self._num_read is not None
+        for _ in range(count - self._num_read):
+            with suppress(Exception):  # a script may skip a bad sample, and the data may have become shorter
+                self._read()
+
+    def _open(self, start: int) -> None:
+        """Create torch's iterator, and have it skip some batches of the record without reading them."""
         loader: Any = self.source.loader()
         record = self.record
         inputs = self.source.inputs
         if record.num_workers != loader.num_workers:
-            self._observer.warn(record.description, _OTHER_WORKERS)
             record.change_workers(loader.num_workers)
-        start = 0 if self.source.is_stream and not record.worker_states_at(count) else count
+            if self.source.is_stream:
+                start = 0
         states = record.worker_states_at(start)
-        self._inner = None
         self._num_drawn = 0
         self._num_skipped = start
+        is_later_pass = record.restarted is not None or not self.is_restored
+        if self._observer.is_slow and self._inner is not None and loader.persistent_workers and is_later_pass:
+            record.restarted = record.restarted or record.created
+        else:
+            self._create_inner(loader, states)
+        if record.restarted is not None:
+            inputs.load(record.restarted)
+            inputs.load_orders(record.orders)
+            self._restart(loader)
+        if self._num_skipped:  # without workers, nothing has been drawn yet
+            with suppress(StopIteration):
+                self._skip(self._inner)
+        self._num_read = start
+
+    def _create_inner(self, loader: Any, states: dict[int, WorkerState]) -> None:
+        """Create torch's iterator and its workers, with the inputs that they first had."""
+        record = self.record
+        inputs = self.source.inputs
+        self._inner = None
         self._is_muted = record.restarted is not None
         if self.is_restored:
             if hasattr(loader, "next_iter_state"):  # torchdata's, from the script's own checkpoint
@@ -274,16 +384,6 @@ class ObservedIterator:
         with self._fetching(loader, states):
             self._inner = self._run(self._create, loader)
         self._is_muted = False
-        if record.restarted is not None:
-            inputs.load(record.restarted)
-            inputs.load_orders(record.orders)
-            self._restart(loader)
-        if self._num_skipped:  # without workers, nothing has been drawn yet
-            with suppress(StopIteration):
-                self._skip(self._inner)
-        self._num_read = start
-        for _ in range(count - start):
-            next(iter(self._read, None), None)
 
     def _restart(self, loader: Any) -> None:
         """Make the persistent workers begin a pass, and record the inputs with which they do."""
@@ -329,21 +429,31 @@ class ObservedIterator:
         finally:
             running.iterator = None
 
-    def _read(self) -> tuple[Any, WorkerState | None]:
-        """Return the next batch of torch's iterator, and its worker's state."""
+    def _read(self) -> tuple[Any, WorkerState | None, str]:
+        """Return the next batch of torch's iterator, its worker's state, and its hash."""
         assert self._num_read is not None
+        if self._observer.is_slow:
+            self._observer.on_slow_read()
+        read = partial(self._run, next, self._inner)
         self._num_read += 1
         try:
-            result = self._run(next, self._inner)
+            if self.source.is_stream or self.record.num_workers:
+                result = read()
+            else:
+                log = self.record.stream_draws
+                result = log.call(self._num_read - 1, read, self.source.inputs, is_sampler=False, now=self._inputs_now)
         except StopIteration:
             self._num_read -= 1
             raise
-        return (result.batch, result.envelope.state) if isinstance(result, Delivery) else (result, None)
+        if isinstance(result, Delivery):
+            return result.batch, result.envelope.state, result.envelope.batch_hash
+        return result, None, hash_on_host(result)
 
     def _replay(self, number: int) -> Any:
         """Return a recorded batch if a wrapper may still hold it, and otherwise a stand-in."""
         record = self.record
-        first_real = 0 if record.is_read_again else record.num_settled
+        is_real = record.is_read_again or self.is_cycled or (self._observer.is_slow and record.created is not None)
+        first_real = 0 if is_real else record.num_settled
         if number >= first_real:
             return self._peeked.pop() if self._peeked else self._read_again(number)
         stand_ins = self._observer.stand_ins
@@ -362,18 +472,22 @@ class ObservedIterator:
     def _read_again(self, number: int) -> Any:
         """Return a recorded batch, which is read with the inputs that it first had if those are known."""
         record = self.record
-        if self._num_read is None or self._num_read > number:
-            self._open(number if number >= record.num_settled else 0)
-        while self._num_read != number:
-            self._read()
-        inputs, recorded = record.recent[number - record.num_settled] if number >= record.num_settled else ({}, None)
+        self._move_to(number)
+        inputs = record.recent[number - record.num_settled][0] if number >= record.num_settled else {}
         if inputs:
             self.source.inputs.load(inputs)
-        batch, state = self._read()
+        batch, state, batch_hash = self._read()
         record.watch(number, batch)
-        if recorded and state and recorded.get("hash") != state.get("hash"):
-            self._observer.warn(record.description, _OTHER_BATCHES)
+        is_ordered = record.num_workers <= 1 or self._inner._in_order
+        if record.hash_of(number) and is_ordered:
+            repeat = None if state else partial(self._hash_of_samples, self._last_index, inputs)
+            self._observer.rereadings.append(Rereading(record.hash_of(number), batch_hash, repeat))
         return batch
+
+    def _hash_of_samples(self, index: Any, inputs: Values) -> str:
+        with self.source.inputs.preserved():
+            self.source.inputs.load(inputs)
+            return hash_on_host(self._inner._dataset_fetcher.fetch(index))
 
 
 def _copy_containers(batch: Any) -> Any:

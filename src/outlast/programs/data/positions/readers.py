@@ -6,6 +6,7 @@ again, and their n-th pass is then the one that the earlier process has recorded
 
 import gc
 import inspect
+import io
 import types
 import weakref
 from collections import deque
@@ -16,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from outlast.programs.data.batch_contents import hash_on_host
 from outlast.programs.data.positions.loader_pass import LoaderPass
 from outlast.programs.data.streams.hidden_state import children_of, reachable
 from outlast.utils.user_sources import is_user_module
@@ -23,8 +25,12 @@ from outlast.utils.user_sources import is_user_module
 MARKER = "<outlast reader>"
 """The key of a generator's `Reader` among its frame's variables. A frame has no weak references, and a strong one would
 keep the workers of an abandoned pass alive."""
+_PLAIN_FIELDS = ("starts", "num_reads", "num_later_items", "read_ahead", "sizes", "path")
 _MAX_READ_AHEAD = 64
 _SPARE_READS = 2
+_MIN_BUFFER_LENGTH = 8
+"""A shorter list may be the last batch, which the script is free to change."""
+_NUM_HASHED_ITEMS = 64
 _MAX_LOADERS = 16
 """How far a reader looks back for an earlier pass over the same loader."""
 
@@ -45,6 +51,8 @@ class Reader:
     """For a loop, `num_reads` of each generator before the loop first read through it."""
     sizes: set[int] = field(default_factory=set)
     """For a loop, the different numbers of reads for one item, apart from the first item and the ends of passes."""
+    num_later_items: int = 0
+    """For a generator, how many items `GeneratorCounts` has seen it give after the one for which it last read."""
     path: str = ""
     """For a generator, the variables and attributes that lead to it from the stack, and its function's name."""
     variables: dict[str, Any] = field(default_factory=dict)
@@ -80,6 +88,7 @@ class Reader:
             self.starts.append(position)
         self.known[record] = len(self.passes)
         self.num_reads += 1
+        self.num_later_items = 0
         if item is not None:
             self._num_item_reads = self._num_item_reads + 1 if item == self._item else 1
             self._item = item
@@ -117,10 +126,6 @@ class Reader:
                 index += 1
         return count
 
-    def spans_steps(self) -> bool:
-        """Return whether a loop's body has lately read through this generator for several of the loop's items."""
-        return any(record.spans_steps for record in self.passes[-_MAX_LOADERS:])
-
     def name(self, generator: Any, path: str) -> None:
         """Note the generator that this reader stands for, and where it was found."""
         self.generator = weakref.ref(generator)
@@ -128,7 +133,7 @@ class Reader:
 
     def is_like(self, stored: "Reader") -> bool:
         """Return whether a replay has reproduced a stored reader, as far as that can be seen."""
-        return self.num_reads == stored.num_reads and self._variables() == stored.variables
+        return self.num_reads == stored.num_reads and stored.variables.items() <= self._variables().items()
 
     def _variables(self) -> dict[str, Any]:
         frame = getattr(self.generator(), "gi_frame", None)
@@ -139,7 +144,7 @@ class Reader:
         return {
             "passes": [numbers[record] for record in self.passes],
             "entered": {numbers[reader]: count for reader, count in self.entered.items() if reader in numbers},
-            **{name: getattr(self, name) for name in ("starts", "num_reads", "read_ahead", "sizes", "path")},
+            **{name: getattr(self, name) for name in _PLAIN_FIELDS},
             "variables": self._variables(),
         }
 
@@ -161,13 +166,15 @@ def outermost_generator(frame: types.FrameType | None) -> types.FrameType | None
 
 
 def summarize_variables(frame: types.FrameType) -> dict[str, Any]:
-    """Return the counters and buffer sizes of a user's generator, which show whether a replay has reproduced it."""
+    """Return the counters and buffers of a user's generator, which show whether a replay has reproduced it."""
     summary = dict[str, Any]()
     for name, value in frame.f_locals.items() if is_user_module(frame.f_globals.get("__name__")) else ():
         if type(value) is int:
             summary[name] = value
         elif isinstance(value, list | deque):
             summary[name] = len(value)
+            if len(value) >= _MIN_BUFFER_LENGTH:
+                summary[f"{name}[:]"] = hash_on_host([*value][:: len(value) // _NUM_HASHED_ITEMS + 1])
         elif isinstance(value, Tensor):
             summary[name] = (value.numel(), value.storage_offset() if value.layout == torch.strided else 0)
     return summary
@@ -188,29 +195,48 @@ def values_on_stack(enters_iterators: bool) -> list[tuple[str, Any]]:
     Args:
         enters_iterators: Whether to search inside built-in iterators too, such as `enumerate`.
     """
-    variables = dict[str, Any]()
+    variables = {f"{scope}.{name}": value for scope, names in _scopes() for name, value in names.items()}
+
+    def children(owner: Any) -> list[tuple[Any, Any]]:
+        return [*variables.items()] if owner is variables else members_of(owner, enters_iterators)
+
+    return [(path.removeprefix("0."), value) for path, value in reachable(variables, children=children)]
+
+
+def members_of(owner: Any, enters_iterators: bool = False) -> list[tuple[Any, Any]]:
+    """Return the objects that `values_on_stack` finds directly in another, with their names."""
+    if isinstance(owner, type | types.ModuleType | types.FunctionType | types.GeneratorType | io.IOBase):
+        return []
+    if str(type(owner).__module__).startswith("outlast."):
+        return []
+    if type(owner).__dictoffset__ and not isinstance(owner, dict):
+        return [*getattr(owner, "__dict__", {}).items()]  # a `TypeVar` doesn't expose its dictionary
+    if isinstance(owner, Iterator):
+        return [*enumerate(gc.get_referents(owner))] if enters_iterators else []
+    return children_of(owner)
+
+
+def assign_on_stack(path: str, value: Any) -> None:
+    """Assign to the variable, the item or the attribute at a path of `values_on_stack`, if its owner exists."""
+    parent, _, name = path.rpartition(".")
+    scopes = [names for scope, names in _scopes() if scope == parent]
+    owner: Any = scopes[-1] if scopes else dict(values_on_stack(enters_iterators=False)).get(parent)
+    if scopes or isinstance(owner, dict):
+        owner[next((key for key in owner.keys() if str(key) == name), name)] = value  # noqa: SIM118
+    elif isinstance(owner, list | deque):
+        owner[int(name)] = value
+    elif hasattr(owner, "__dict__"):
+        vars(owner)[name] = value
+
+
+def _scopes() -> list[tuple[Any, Any]]:
+    """Return the local and the global variables of each frame on the stack with their names, the outermost first."""
+    scopes = list[tuple[Any, Any]]()
     frame = inspect.currentframe()
     while frame := frame and frame.f_back:
         if not frame.f_globals.get("__name__", "").startswith("outlast."):
-            scopes = ((frame.f_code.co_name, frame.f_locals), (frame.f_globals.get("__name__"), frame.f_globals))
-            variables = {
-                f"{scope}.{name}": value for scope, names in scopes for name, value in names.items()
-            } | variables
-
-    def children(owner: Any) -> list[tuple[Any, Any]]:
-        if owner is variables:
-            return [*variables.items()]
-        if isinstance(owner, type | types.ModuleType | types.FunctionType | types.GeneratorType):
-            return []
-        if str(type(owner).__module__).startswith("outlast."):
-            return []
-        if type(owner).__dictoffset__ and not isinstance(owner, dict):
-            return [*getattr(owner, "__dict__", {}).items()]  # a `TypeVar` doesn't expose its dictionary
-        if isinstance(owner, Iterator):
-            return [*enumerate(gc.get_referents(owner))] if enters_iterators else []
-        return children_of(owner)
-
-    return [(path.removeprefix("0."), value) for path, value in reachable(variables, children=children)]
+            scopes[:0] = (frame.f_code.co_name, frame.f_locals), (frame.f_globals.get("__name__"), frame.f_globals)
+    return scopes
 
 
 def find_generator(path: str, known_paths: Collection[str]) -> Any | None:

@@ -334,6 +334,10 @@ class StateTracker:
         lost = self._objects.ranks.error("" if self.starts_afresh else describe_lost(state.lost))
         return {LOST: lost} if lost else {}
 
+    def discard_records(self) -> None:
+        """Make `state` examine the values again, because the caller has changed one since the last commit."""
+        self._records = None
+
     def report_saved(self) -> None:
         """List what a checkpoint holds for the first time, and what it leaves to each process."""
         names = [r.name for r in self.state().records if not r.problem and (r.tensors or not r.is_optional)]

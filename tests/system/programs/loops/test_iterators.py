@@ -1,0 +1,80 @@
+"""Iterators that wrap others, that training replaces, or that a thread fills continue without the slow way."""
+
+from pathlib import Path
+
+import pytest
+from own_loops.forks import Script
+
+from tests.system.programs.loops.test_data_sources import GENERATORS, finish_after_faults
+from tests.system.programs.loops.test_resume import SETUP
+
+HELPERS = """
+import csv, gzip, queue, threading
+
+def take():
+    global source
+    try:
+        return next(source)
+    except StopIteration:
+        source = make()
+        return next(source)
+
+def one_epoch(data, *factors, length=5):
+    for i in torch.randperm(len(data))[:length]:
+        yield data[i] * sum(factors, 1) + torch.randn(4)
+
+class Epochs:
+    def __iter__(self):
+        yield from one_epoch(rows)
+
+class Prefetcher(threading.Thread):
+    def __init__(self, items):
+        super().__init__(daemon=True)
+        self.items, self.queue = items, queue.Queue(2)
+        self.start()
+    def run(self):
+        for item in self.items:
+            self.queue.put(item)
+        self.queue.put(None)
+    def __iter__(self):
+        return self
+    def __next__(self):
+        if (item := self.queue.get()) is None:
+            raise StopIteration
+        return item
+
+def forever(loader):
+    while True:
+        yield from loader
+
+def halves(loader):
+    for batch in forever(loader):
+        yield from batch.split(2)
+
+def parse(line):
+    return rows[int(line.split(",")[0]) % 20] * float(line.split(",")[0])**0.1
+
+steady = DataLoader(rows.view(-1, 4)[:28], 4, shuffle=True, generator=torch.Generator())
+for name, count in (("../long.txt", 40), ("../short0.txt", 5), ("../short1.txt", 7)):
+    with open(name, "w", newline="") as out:
+        out.writelines(f"{count + n},{'é' * 37 * n}{chr(13) * (n % 2)}\\n" for n in range(count))
+with gzip.open("../long.gz", "wb") as out, open("../long.txt", "rb") as original:
+    out.write(original.read())
+"""
+SOURCES = {  # the code before the loops, and that for a batch
+    "replaced generator": ("make = lambda: one_epoch(rows, 1, 2, length=4)\nsource = make()", "take()"),
+    "cycled loader": ("source = itertools.cycle(DataLoader(Noisy(36), 4, shuffle=True))", "next(source)"),
+    "text file": ("source = open('../long.txt')\nnext(source)", "parse(next(source))"),
+    "thread": ("source = Prefetcher(forever(steady))", "next(source)"),
+}
+
+
+def check_source(directory: Path, before: str, batch: str, inner_loop: str = "for _ in range(6)") -> None:
+    loops = f"for epoch in range(4):\n    {inner_loop}:\n        update({batch})\nfinish(model)"
+    output = finish_after_faults(Script(directory, f"{SETUP}{GENERATORS}{HELPERS}\n{before}\n{loops}"))
+    assert "reading the data again" not in output, output
+
+
+@pytest.mark.parametrize("name", SOURCES)
+def test_an_iterator_continues(tmp_path: Path, name: str) -> None:
+    check_source(tmp_path, *SOURCES[name])
