@@ -193,9 +193,14 @@ class StepVerifier:
             self._report("unverified", "the check is turned off")
             return
         self._recording[self._check.checkpoint_id] = []
-        # A shuffle buffer may give the right batches for two steps, although a part of it is wrong.
+        # A shuffle buffer, in a wrapper or in a worker, may give the right batches for two steps, and then others.
         self._check.has_other_wrappers = engine.ranks.any(self._loaders.has_other_wrappers())
-        if self._check.has_other_wrappers and not self._check.is_slow:
+        rereadings = self._loaders.rereadings
+        has_other_batches = engine.ranks.any(
+            any(each.found != each.expected and not each.repeat for each in rereadings)
+        )
+        is_allowed = DATA in engine.config.checkpoint.allow_change
+        if (self._check.has_other_wrappers or has_other_batches) and not (self._check.is_slow or is_allowed):
             self._try_other_way()
         if self.has_recorded_results:
             return

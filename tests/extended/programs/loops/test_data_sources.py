@@ -92,13 +92,13 @@ finish(model)
 
 
 def test_a_generator_that_only_some_epochs_make_continues(tmp_path: Path) -> None:
-    loops = "for epoch in range(4):\n    if epoch % 3 == 0:\n        source = shuffled(torch.randperm)\n"
-    finish_after_faults(Script(tmp_path, f"{SETUP}{GENERATORS}\n{loops}    {IN_BODY}\nfinish(model)"))
+    loops = "for epoch in range(4):\n    if epoch % 3 == 0:\n        source = one_epoch(rows, length=20)\n"
+    finish_after_faults(Script(tmp_path, f"{SETUP}{GENERATORS}{HELPERS}\n{loops}    {IN_BODY}\nfinish(model)"))
 
 
 NEXT_OF_LOADER = "source = iter(loader)\nmake = lambda: iter(loader)\nnext(source)"
 SLOW = {  # the code before the loops, and the inner loop
-    "worker": (f"loader = DataLoader(Mosaic(24), 4, shuffle=True, {WORKERS})", IN_HEADER),
+    "worker": (f"source = iter(DataLoader(Mosaic(96), 4, shuffle=True, {WORKERS}))", IN_BODY),
     "native state": ("loader = DataLoader(Native(24), 4, shuffle=True)", IN_HEADER),
     "native state and a look": ("loader = DataLoader(Native(24), 4, shuffle=True)\nnext(iter(loader))", IN_HEADER),
     "numbered": (

@@ -55,9 +55,9 @@ def parse(line):
     return rows[int(line.split(",")[0]) % 20] * float(line.split(",")[0])**0.1
 
 steady = DataLoader(rows.view(-1, 4)[:28], 4, shuffle=True, generator=torch.Generator())
-for name, count in (("../long.txt", 40), ("../short0.txt", 5), ("../short1.txt", 7)):
+for name, size in (("../long.txt", 40), ("../short0.txt", 5), ("../short1.txt", 7)):
     with open(name, "w", newline="") as out:
-        out.writelines(f"{count + n},{'é' * 37 * n}{chr(13) * (n % 2)}\\n" for n in range(count))
+        out.writelines(f"{size + n},{'é' * 37 * n}{chr(13) * (n % 2)}\\n" for n in range(size))
 with gzip.open("../long.gz", "wb") as out, open("../long.txt", "rb") as original:
     out.write(original.read())
 """

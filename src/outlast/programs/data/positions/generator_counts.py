@@ -28,6 +28,7 @@ class CountedGenerator:
     """What has been observed of a generator.
 
     Attributes:
+        name: The qualified name of its function.
         count: How often it was resumed.
         draws: The log of its RNG states. It may be ahead of `count`, if it is an earlier process's.
         pinned: The log's entries from the latest steps in which one of its loops has begun, perhaps over a shuffled
@@ -38,6 +39,7 @@ class CountedGenerator:
     """
 
     def __init__(self, frame: FrameType) -> None:
+        self.name = frame.f_code.co_qualname
         self.count = 0
         self.draws = DrawLog()
         self.pinned = dict[int, Values]()

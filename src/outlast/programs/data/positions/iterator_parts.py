@@ -143,8 +143,8 @@ def _progress_of(part: Any) -> list[float] | None:
         return [len(_kept_items(part)), not wrapped_by(part)]
     if cls is itertools.islice:
         return [_hidden_counter(part).value]
-    if cls is itertools.chain:  # which releases its arguments at its end
-        return [not wrapped_by(part)]
+    if cls is itertools.chain:  # which gets a present argument at its start, and releases all at its end
+        return [len(wrapped_by(part)) or math.inf]
     return [] if cls in (*_WRAPPERS, *_STATELESS, csv.DictReader, ObservedIterator) else None
 
 

@@ -12,13 +12,13 @@ import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import CodeType, FunctionType, GeneratorType
 from typing import Any
 
 import torch
 
-from outlast.programs.data.positions.generator_counts import counted_of
+from outlast.programs.data.positions.generator_counts import CountedGenerator, counted_of
 from outlast.programs.data.positions.iterator_parts import Position, advance, parts_of, position_of, reads_loader
 from outlast.programs.data.positions.iterator_recipes import Recipe, Recipes
 from outlast.programs.data.positions.observed_iterator import ObservedIterator
@@ -37,12 +37,14 @@ class _Found:
     Attributes:
         value: Returns that object, or None if it is gone. Only a built-in iterator is kept alive.
         depth: The depth of the loop before which a restarted process makes it, or None if it doesn't.
-        cycled: The loaders' iterators in its `itertools.cycle`s, which would drop them at their ends.
+        cycled_loaders: The loaders' iterators in its `itertools.cycle`s, which drop them at their ends.
+        cycled_generators: Likewise, what was observed of the generators in these.
     """
 
     value: Callable[[], Any]
     depth: int | None
-    cycled: list[ObservedIterator]
+    cycled_loaders: list[ObservedIterator] = field(default_factory=list)
+    cycled_generators: list[CountedGenerator] = field(default_factory=list)
 
 
 class IteratorPositions:
@@ -127,26 +129,30 @@ class IteratorPositions:
             if id(value) in earlier:
                 self._found[path] = earlier[id(value)]
             elif _is_iterator(value) or is_bounded_queue(value):
-                self._found[path] = _Found(_reference(value), depth, [] if depth is None else self._watch(path, value))
+                self._found[path] = _Found(_reference(value), depth)
+                if depth is not None:
+                    self._watch(path, value)
 
     def _known(self) -> dict[str, Any]:
         known = {path: found.value() for path, found in self._found.items() if found.depth is not None}
         return {path: value for path, value in known.items() if value is not None}
 
-    def _watch(self, path: str, iterator: Any) -> list[ObservedIterator]:
-        """Begin to count a known iterator's generators, and return the loaders' iterators that it cycles through."""
+    def _watch(self, path: str, iterator: Any) -> None:
+        """Begin to count a known iterator's generators, and note what it cycles through."""
         logs = [*self._stored.get("iterators", {}).get(path, {}).get("logs", ())]
         for generator in _generators_in(iterator):
             self._counts.count(generator)
             self._maker.note_function(generator)
             counted = counted_of(generator)
             names = [name for name, _ in logs]
-            if counted and generator.gi_code.co_qualname in names:
-                counted.load_state_dict(logs.pop(names.index(generator.gi_code.co_qualname))[1])
-        cycled = [part for part in _cycled_parts(iterator) if isinstance(part, ObservedIterator)]
-        for each in cycled:
+            if counted and counted.name in names:
+                counted.load_state_dict(logs.pop(names.index(counted.name))[1])
+        found = self._found[path]
+        for cycle in (part for part in parts_of(iterator) if type(part) is itertools.cycle):
+            found.cycled_generators += filter(None, map(counted_of, _generators_in(cycle)))
+            found.cycled_loaders += [part for part in parts_of(cycle) if isinstance(part, ObservedIterator)]
+        for each in found.cycled_loaders:
             each.is_cycled = True
-        return cycled
 
     # Saving ----------------------------------------------------------------------------------------
 
@@ -191,15 +197,15 @@ class IteratorPositions:
         return dict(self._lost)
 
     def _describe_known(self, path: str, iterator: Any, position: Position) -> dict[str, Any]:
-        logs = []
-        cycled = _cycled_parts(iterator)
-        for generator in _generators_in(iterator):
-            if counted := counted_of(generator):
-                logs.append((generator.gi_code.co_qualname, counted.state_dict()))
-                if counted.draws.has_gap and generator in cycled:
-                    self._lost[path.removeprefix("<module>.")] = _KEPT_RANDOM_ITEMS
-        has_loader = reads_loader(iterator) or (path in self._found and bool(self._found[path].cycled))
-        return {"position": [*position], "logs": logs, "reads_loader": has_loader}
+        found = self._found.get(path) or _Found(_reference(iterator), None)
+        if any(counted.draws.has_gap for counted in found.cycled_generators):
+            self._lost[path.removeprefix("<module>.")] = _KEPT_RANDOM_ITEMS
+        generators = dict.fromkeys([*found.cycled_generators, *map(counted_of, _generators_in(iterator))])
+        return {
+            "position": [*position],
+            "logs": [(counted.name, counted.state_dict()) for counted in generators if counted],
+            "reads_loader": reads_loader(iterator) or bool(found.cycled_loaders),
+        }
 
     def _taken_from_queues(self) -> dict[str, int]:
         counts = {path: self._queues.num_taken(value) for path, value in self._known().items()}
@@ -272,10 +278,6 @@ def _is_exhausted(iterator: Any) -> bool:
 
 def _generators_in(iterator: Any) -> list[Any]:
     return [part for part in parts_of(iterator) if isinstance(part, GeneratorType)]
-
-
-def _cycled_parts(iterator: Any) -> list[Any]:
-    return [part for cycle in parts_of(iterator) if type(cycle) is itertools.cycle for part in parts_of(cycle)]
 
 
 def _precedence(iterator: Any) -> tuple[bool, int]:

@@ -307,6 +307,8 @@ class LoaderPositions:
             loop.entered.setdefault(generator, generator.num_reads)
         if not active and self._first_item_of.setdefault(record, self._item) != self._item:
             record.spans_steps = True
+        if not active:  # a pass that has only just begun will be read like the one before it
+            record.spans_steps = iterator.source.spans_steps = record.spans_steps or iterator.source.spans_steps
         readers = [reader for reader in (loop, generator) if reader]
         for reader in readers:
             if record not in reader.known and self._stored is None:  # in a replay, the records are ahead of the reads

@@ -82,6 +82,8 @@ class ObservedLoader:
         """Its iterators, from the oldest to the newest."""
         self.passes = list[LoaderPass]()
         """Its first passes in all processes so far."""
+        self.spans_steps = False
+        """Whether a loop's body has read one of its passes for several of the loop's items."""
         self.claimable: LoaderPass | None = None
         """A restored pass that the next iterator continues, because the script creates that only when it needs it."""
         self._batch_size = loader.batch_size or getattr(loader.batch_sampler, "batch_size", None)
