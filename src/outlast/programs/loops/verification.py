@@ -199,7 +199,7 @@ class StepVerifier:
         has_other_batches = engine.ranks.any(
             any(each.found != each.expected and not each.repeat for each in rereadings)
         )
-        is_allowed = DATA in engine.config.checkpoint.allow_change
+        is_allowed = self.allows_lost or DATA in engine.config.checkpoint.allow_change
         if (self._check.has_other_wrappers or has_other_batches) and not (self._check.is_slow or is_allowed):
             self._try_other_way()
         if self.has_recorded_results:

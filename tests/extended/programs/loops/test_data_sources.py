@@ -35,6 +35,7 @@ REPLACED = {  # what `make` returns, and the code for a batch
 KEPT = {  # the iterator, and the code for a batch
     "cycle": ("itertools.cycle([0, 1, 0, 0, 2])", "rows[next(source)]"),
     "cycled generator": ("itertools.cycle(one_epoch(rows, length=8))", "next(source)"),
+    "cycled loader": ("itertools.cycle(DataLoader(Noisy(36), 4, shuffle=True))", "next(source)"),
     "cycled workers": (f"itertools.cycle(DataLoader(Noisy(36), 4, True, {WORKERS}))", "next(source)"),
     "chain": ("itertools.chain(one_epoch(rows), rows[:4], one_epoch(rows, length=20))", "next(source)"),
     "chain of generators": ("itertools.chain.from_iterable(one_epoch(rows) for _ in range(9))", "next(source)"),
@@ -42,8 +43,10 @@ KEPT = {  # the iterator, and the code for a batch
     "slice of a cycle": ("enumerate(itertools.islice(itertools.cycle(rows[:5]), 99))", "sum(next(source))"),
     "numbered generator": ("enumerate(forever(steady))", "sum(next(source))"),
     "parts of batches": ("halves(DataLoader(Noisy(40), 8, shuffle=True))", "next(source)"),
+    "text file": ("open('../long.txt')\nnext(source)", "parse(next(source))"),
     "compressed file": ("gzip.open('../long.gz', 'rt')", "parse(next(source))"),
     "table": ("csv.DictReader(open('../long.txt'))", "parse(next(source)['40'])"),
+    "thread": ("Prefetcher(forever(steady))", "next(source)"),
     "thread without a loader": ("Prefetcher(in_order())", "next(source)"),
 }
 
@@ -99,6 +102,7 @@ def test_a_generator_that_only_some_epochs_make_continues(tmp_path: Path) -> Non
 NEXT_OF_LOADER = "source = iter(loader)\nmake = lambda: iter(loader)\nnext(source)"
 SLOW = {  # the code before the loops, and the inner loop
     "worker": (f"source = iter(DataLoader(Mosaic(96), 4, shuffle=True, {WORKERS}))", IN_BODY),
+    "persistent workers": (f"loader = DataLoader(Mosaic(24), 4, shuffle=True, {PERSISTENT})", IN_HEADER),
     "native state": ("loader = DataLoader(Native(24), 4, shuffle=True)", IN_HEADER),
     "native state and a look": ("loader = DataLoader(Native(24), 4, shuffle=True)\nnext(iter(loader))", IN_HEADER),
     "numbered": (

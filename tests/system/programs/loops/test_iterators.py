@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import pytest
 from own_loops.forks import Script
 
 from tests.system.programs.loops.test_data_sources import GENERATORS, finish_after_faults
@@ -61,12 +60,6 @@ for name, size in (("../long.txt", 40), ("../short0.txt", 5), ("../short1.txt", 
 with gzip.open("../long.gz", "wb") as out, open("../long.txt", "rb") as original:
     out.write(original.read())
 """
-SOURCES = {  # the code before the loops, and that for a batch
-    "replaced generator": ("make = lambda: one_epoch(rows, 1, 2, length=4)\nsource = make()", "take()"),
-    "cycled loader": ("source = itertools.cycle(DataLoader(Noisy(36), 4, shuffle=True))", "next(source)"),
-    "text file": ("source = open('../long.txt')\nnext(source)", "parse(next(source))"),
-    "thread": ("source = Prefetcher(forever(steady))", "next(source)"),
-}
 
 
 def check_source(directory: Path, before: str, batch: str, inner_loop: str = "for _ in range(6)") -> None:
@@ -75,6 +68,5 @@ def check_source(directory: Path, before: str, batch: str, inner_loop: str = "fo
     assert "reading the data again" not in output, output
 
 
-@pytest.mark.parametrize("name", SOURCES)
-def test_an_iterator_continues(tmp_path: Path, name: str) -> None:
-    check_source(tmp_path, *SOURCES[name])
+def test_a_generator_that_the_innermost_loop_replaces_continues(tmp_path: Path) -> None:
+    check_source(tmp_path, "make = lambda: one_epoch(rows, 1, 2, length=4)\nsource = make()", "take()")

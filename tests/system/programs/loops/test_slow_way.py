@@ -48,10 +48,6 @@ def check_slow_way(directory: Path, before: str, inner_loop: str) -> None:
     assert output.count("so starting again") == 1 and SLOW_WAY in output and "once more" not in output, output
 
 
-def test_persistent_workers_get_the_state_of_all_earlier_epochs(tmp_path: Path) -> None:
-    check_slow_way(tmp_path, f"loader = DataLoader(Mosaic(24), 4, shuffle=True, {PERSISTENT})", IN_HEADER)
-
-
 def test_a_wrapper_gets_all_earlier_batches(tmp_path: Path) -> None:
     check_slow_way(tmp_path, "source = packed(loader)", IN_BODY)
 
