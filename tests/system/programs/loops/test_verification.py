@@ -111,7 +111,8 @@ def test_a_script_that_differs_from_itself_continues(tmp_path: Path, use: str) -
     setup = "os.mkdir(f'{len(os.listdir())}')\nz = itertools.repeat(len(os.listdir()))\n"
     script = killed(tmp_path, setup + EPOCHS.replace("  update(x)\n", f"  {use}\n"))
     outcome = script.run(8)
-    assert outcome.code == EXIT_OK and outcome.output.count("once more") == 1, outcome.output
+    num_resumes = 2 if use == "update(x, next(z))" else 3  # other batches lead to the slow way first
+    assert outcome.code == EXIT_OK and outcome.output.count("resumed from step") == num_resumes, outcome.output
     assert "differs between two equal resumes" in outcome.output
     assert resumes(script).startswith("continued, but not bitwise, since step 9")
 
