@@ -100,7 +100,7 @@ def test_a_resume_after_a_stop_is_checked_on_a_new_disk(tmp_path: Path, monkeypa
 
     monkeypatch.setenv("FACTOR", "2")
     code, out = launch(tmp_path, store, host="changed")
-    assert code == EXIT_REFUSED and out.count("resuming once more") == 1 and "0 restarts" in out, out
+    assert code == EXIT_REFUSED and out.count("reading the data again") == 1 and "0 restarts" in out, out
 
     monkeypatch.delenv("FACTOR")
     code, out = launch(tmp_path, store, host="second")
