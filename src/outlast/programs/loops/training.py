@@ -353,6 +353,9 @@ class ScriptTraining:
         iterators = self._iterators.state_dict()
         if self._iterators.recipes:
             self._tracker.discard_records()
+        loaders = self._loaders.state_dict()
+        for name, problem in (self._iterators.lost_values() | self._loaders.lost_values()).items():
+            self._tracker.lost.add(name, problem)
         moments = {number: self._moments.rngs[number] for number in self.cursor.moments}
         return Position(
             checkpoint_id=self._verifier.on_checkpoint(),
@@ -361,7 +364,7 @@ class ScriptTraining:
             ending=self.ending,
             rngs=read_rngs(),
             rngs_at_moments=moments,
-            loaders=self._loaders.state_dict(),
+            loaders=loaders,
             iterators=iterators,
         )
 

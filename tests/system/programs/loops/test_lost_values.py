@@ -76,3 +76,9 @@ finish(model, meter.n)
     outcomes = [script.run(fault_after=4), script.run(fault_after=6, stops=True), script.run()]
     assert outcomes[-1].result == script.expected, outcomes
     assert not any("warning" in each.output or "skipping" in each.output for each in outcomes), outcomes
+
+
+def test_a_cycle_whose_random_batches_cannot_be_made_again_is_lost(tmp_path: Path) -> None:
+    loop = "batches = itertools.cycle(DataLoader(Noisy(4 * 270), 4))\nfor step in range(280):\n"
+    outcome = Script(tmp_path, f"{SETUP}{loop}    update(next(batches))\nfinish(model)").run(275)
+    assert outcome.code == EXIT_REFUSED and "the DataLoader of Noisy" in outcome.output, outcome.output

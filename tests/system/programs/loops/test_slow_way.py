@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from cases import in_release
 from own_loops.forks import Script
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
@@ -66,3 +67,25 @@ def test_other_data_is_rejected_although_no_later_step_was_recorded(tmp_path: Pa
         outcome = script.run(100)
         assert outcome.result == script.expected and "can't be verified" in outcome.output, outcome.output
         assert SLOW_WAY not in outcome.output
+
+
+@pytest.mark.parametrize("fault_after", [15, *in_release(17)])
+def test_a_list_that_a_persistent_worker_keeps_shuffling(tmp_path: Path, fault_after: int) -> None:
+    text = """
+model = network()
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+class Shuffling(torch.utils.data.IterableDataset):
+    def __init__(self): self.items = [*torch.randn(24, 4)]
+    def __iter__(self):
+        random.shuffle(self.items)
+        yield from self.items
+loader = DataLoader(Shuffling(), 4, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
+for epoch in range(4):
+    for x in loader:
+        model(x).square().mean().backward(), optimizer.step(), optimizer.zero_grad(), stepped()
+finish(model)
+"""
+    script = Script(tmp_path, text)
+    script.run(14, fault_after)
+    outcome = script.run(14)
+    assert outcome.result == script.expected and "reading the data again" in outcome.output, outcome.output

@@ -126,7 +126,7 @@ class ObservedLoader:
             elif record in later or record.created is None or not has_time():
                 continue
             else:
-                iterator = loader._iterator or loader._get_iterator()
+                iterator = loader._get_iterator() if loader._iterator is None else loader._iterator
                 if loader.persistent_workers:
                     loader._iterator = iterator
                 iterator.follow(record, 0)

@@ -90,7 +90,7 @@ class LostValues:
 
     def add(self, name: str, problem: str) -> None:
         """Count a value as lost from now on, although no examination shows it."""
-        self._out_of_sight[name] = problem
+        self.problems[name] = self._out_of_sight[name] = problem
 
     def on_commit(self) -> None:
         """Note that a step has ended."""

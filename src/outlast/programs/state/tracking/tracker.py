@@ -186,7 +186,6 @@ class StateTracker:
             self._checked_optimizer_classes.add(type(optimizer))
             if not self.program.is_reachable(optimizer):
                 self.lost.add(type(optimizer).__name__, _UNSEEN_OPTIMIZER)
-                self._records = None
             self.program.frames.release_values()
         self._other_optimizers.add(optimizer)
 
