@@ -62,7 +62,8 @@ class TrainerOverrides(Trainer):
     def _maybe_log_save_evaluate(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:  # pyright: ignore
         """Log, save and evaluate as `Trainer` does after each step and epoch, using the loss of all groups."""
         session = self._session
-        assert session
+        assert session and session.run
+        session.run.end_update()
         tr_loss.fill_(session.state.totals.loss)  # even if this process made no step, for the final mean loss
         if session.skips_epoch_end:
             for name in FLAGS:

@@ -34,7 +34,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     ),
     "trainer.connectors.logger_connector.logger_connector._LoggerConnector": (
         *("_callback_metrics", "_current_fx", "_first_loop_iter", "on_batch_start", "should_reset_tensors"),
-        *("_logged_metrics", "_progress_bar_metrics"),
+        *("_logged_metrics", "_progress_bar_metrics", "on_batch_end"),
     ),
     "callbacks.model_checkpoint": (
         *("_last_checkpoint_saved", "_last_global_step_saved", "_save_checkpoint", "_last_time_checked"),

@@ -90,13 +90,20 @@ class EpochLoop(Mixin):
 
 
 class LoggerConnector(Mixin):
-    """A mixin for Lightning's logger connector, used to see each batch just before `on_train_batch_start`."""
+    """A mixin for Lightning's logger connector, used to see each batch before its hooks, and again after them."""
 
     def on_batch_start(self, batch: Any, *args: Any, **kwargs: Any) -> None:
         """Record the state of a training batch, to detect whether `on_train_batch_start` modifies it."""
         if (session := self.trainer.fit_loop.session) and self.trainer.training:
             session.batches.note_batch(batch)
         super().on_batch_start(batch, *args, **kwargs)
+
+    def on_batch_end(self) -> None:
+        """Note that `on_train_batch_end` has run. The batch's logging and validation follow."""
+        super().on_batch_end()
+        session = self.trainer.fit_loop.session
+        if session and self.trainer.training:
+            session.end_batch()
 
 
 class Optimization(Mixin):

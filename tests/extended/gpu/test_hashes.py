@@ -35,7 +35,7 @@ def test_a_released_run_is_verified_with_its_own_hashes(gpu: Runner, tmp_path: P
         rejected = gpu.python(SCRIPT, cwd=tmp_path, env=env | {"CHANGE": name})
         assert rejected.code == EXIT_REFUSED and text in rejected.output, rejected.output
     resumed, whole = gpu.python(SCRIPT, cwd=tmp_path, env=env), gpu.python(SCRIPT, cwd=tmp_path / "whole")
-    assert resumed.code == EXIT_OK and "verified the resume: step 3" in resumed.output, resumed.output
+    assert resumed.code == EXIT_OK and "verified the resume" in resumed.output, resumed.output
     assert resumed.output.splitlines()[-1] == whole.output.splitlines()[-1]
     report, expected = audit(read_events(tmp_path / "run")), audit(read_events(tmp_path / "whole/run"))
     assert report.finished and not report.broken and report.final_digest == expected.final_digest

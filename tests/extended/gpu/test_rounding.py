@@ -49,7 +49,7 @@ def test_a_resume_continues_with_one_warning(gpu, tmp_path):
     resumed = gpu.call(train, 4, cwd=tmp_path)
     assert resumed.code == EXIT_STOPPED and resumed.output.count(OTHER_ROUNDING) == 1, resumed.output
     last = gpu.call(train, cwd=tmp_path)
-    assert last.value == 6 and "round" not in last.output
+    assert last.value == 6 and "warning" not in last.output
     report = audit(read_events(tmp_path / "run"))
     assert report.finished and not report.broken and report.nondeterminism == OTHER_ROUNDING
 

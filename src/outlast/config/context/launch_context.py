@@ -64,7 +64,7 @@ class LaunchContext:
     on_early_failure: Callable[[Exception], None] = lambda error: None
     """Called with the error that has ended a launched program before any training. It may not return."""
     start_again: Callable[[], None] = lambda: None
-    """Has the launcher start a script with its own loops again, which isn't counted as a failure. It doesn't return."""
+    """Has the launcher start the script again, which isn't counted as a failure. It doesn't return."""
     on_several_devices: Callable[[int, bool], None] = lambda count, takes_all_gpus: None
     """Called with the number of devices of a trainer that has several, and with whether it has just taken all visible
     GPUs. It may not return."""

@@ -9,8 +9,15 @@ from outlast.core.events import EventLog
 from outlast.core.gradients.numerics.host_description import gpu_differences
 from outlast.core.gradients.numerics.rounding import OTHER_ROUNDING, VARYING_ROUNDING, likely_kernels
 from outlast.core.parallel import Ranks
-from outlast.core.parallel.determinism import nondeterministic_operation
+from outlast.core.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterministic_operation
 from outlast.utils.messages.startup_notices import StartupNotice
+
+_NO_KERNEL = "has no deterministic kernel"
+
+
+def _is_rounding(reason: str) -> bool:
+    """Return whether a reason for nondeterminism is a kernel's rounding. Checkpoints and peers give only its text."""
+    return reason in (OTHER_ROUNDING, VARYING_ROUNDING, ALL_KERNELS_ALLOWED) or reason.endswith(_NO_KERNEL)
 
 
 class Reproducibility:
@@ -25,6 +32,7 @@ class Reproducibility:
     Attributes:
         nondeterminism: Why the run isn't reproducible, or "". It is equal on all ranks, and turns off the checks that
             compare recomputed results.
+        varies_beyond_rounding: Whether any reason that this rank knows of is more than a kernel's rounding.
         gpu_difference: A suffix for messages about a mismatch, or "". It says how the GPUs or their kernel libraries
             differ between the groups, or from those of the resumed checkpoint.
     """
@@ -38,15 +46,17 @@ class Reproducibility:
         self._log = log
         self.nondeterminism = self.gpu_difference = ""
         self._suspected_nondeterminism = ""
+        self.varies_beyond_rounding = False
 
     def suspect_nondeterminism(self, reason: str) -> None:
         """Record why this rank takes the run not to be reproducible, for `share_nondeterminism`."""
         self._suspected_nondeterminism = reason
+        self.varies_beyond_rounding |= not _is_rounding(reason)
 
     def own_nondeterminism(self) -> str:
         """Return why this rank has found that the run isn't reproducible, or ""."""
         operation = nondeterministic_operation()
-        return f"{operation} has no deterministic kernel" if operation else self._suspected_nondeterminism
+        return f"{operation} {_NO_KERNEL}" if operation else self._suspected_nondeterminism
 
     def share_nondeterminism(self, is_found: bool | None = None) -> None:
         """Warn once if any rank has an `own_nondeterminism`, and record it. `is_found` says so, if that is known."""
@@ -60,6 +70,8 @@ class Reproducibility:
 
     def note_nondeterminism(self, reason: str, warns: bool = False) -> None:
         """Record why the run isn't reproducible, unless `reason` is empty or one is known already."""
+        if reason and not _is_rounding(reason):
+            self.varies_beyond_rounding = True
         if reason and not self.nondeterminism:
             self.nondeterminism = reason
             self._event_log().emit("nondeterminism", reason=reason)

@@ -145,6 +145,7 @@ class EpochLoop:
             self._variables.bind(variables)
             self._loop.seed(step, TOP)
             yield feed.position(step)[1] // feed.microbatches, step
+            sequence.end_update()
             if sequence.is_last_of_epoch():
                 return
             step = sequence.advance()

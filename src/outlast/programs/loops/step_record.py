@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 from outlast.core.gradients.numerics.rounding import is_loss_rounding
 
+DATA, COMPUTATION = "data", "computation"
+"""The entries of `allow_change` that permit other batches, and other results for the same batch."""
 UPDATE_TOLERANCE = 0.25
 """The relative difference in the update of most weights that rounding may cause. Muon and 8-bit optimizers magnify it,
 but losing an optimizer's state changes more."""

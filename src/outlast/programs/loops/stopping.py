@@ -15,21 +15,16 @@ from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from typing import NoReturn
 
-import torch
 from torch import Tensor, nn
 
 from outlast.core.lifecycle.outcome import Ended, outcome_of
 from outlast.errors import EXIT_STOPPED, UserError, report_exit
-from outlast.programs.effects.diverted_writes import diverting_writes
-from outlast.programs.effects.muted_output import MutedOutput
-from outlast.programs.effects.open_files import discarding_writes
+from outlast.programs.effects.discarded_steps import MIN_RECORDING_S, discarding_effects, is_evaluation
 from outlast.programs.loops.session import Session
 from outlast.programs.loops.step_record import StepRecord
 from outlast.programs.loops.step_recorder import StepRecorder
 from outlast.programs.loops.verification import NUM_VERIFIED_STEPS, StepVerifier
 
-MIN_RECORDING_S = 2.0
-"""How long the steps may take if the upload is faster, or if there is none."""
 MAX_LEAVING_S = 5.0
 """How long the script then has to reach a place where it can be stopped. It may be waiting for a rank that has left."""
 
@@ -60,13 +55,7 @@ class StepsAfterStop:
 
     def begin(self) -> None:
         """Let the script go on without any effect."""
-        engine = self._session.engine
-        if files := engine.launcher.files:
-            self._isolation.enter_context(discarding_writes(files.open_logs()))
-        self._isolation.enter_context(diverting_writes(engine.run_dir))
-        muted_output = MutedOutput()
-        muted_output.begin()
-        self._isolation.callback(muted_output.discard)
+        self._isolation.enter_context(discarding_effects(self._session.engine))
         self._recorder.before_work = self._before_work
         self._recorder.begin()
         self._thread.start()
@@ -97,14 +86,8 @@ class StepsAfterStop:
         raise self._error
 
     def _before_work(self, module: nn.Module | None) -> None:
-        if self._is_time_up or (module is not None and self._is_evaluation(module)):
+        if self._is_time_up or (module is not None and is_evaluation(module, self._trained)):
             self.end()
-
-    def _is_evaluation(self, module: nn.Module) -> bool:
-        """Return whether a call evaluates the model that is trained, rather than computing a teacher's targets."""
-        if module.training or torch.is_grad_enabled():
-            return False
-        return any(id(p) in self._trained for p in module.parameters())
 
     def _store(self) -> None:
         stop = self._session.engine.stop

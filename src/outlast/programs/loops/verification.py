@@ -28,9 +28,10 @@ from outlast.core.gradients.numerics.host_description import describe_platform
 from outlast.core.lifecycle.outcome import Ended
 from outlast.core.run_dir.checkpoint_files import MAX_NEXT_LOSSES_BYTES, NEXT_LOSSES, checkpoint_steps
 from outlast.errors import EXIT_STOPPED, UserError
-from outlast.programs.api.resume.resume_verification import COMPUTATION, DATA
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.loops.step_record import (
+    COMPUTATION,
+    DATA,
     Attempt,
     Difference,
     Quantity,
@@ -61,12 +62,14 @@ class RecordedStep:
         platform: A hash of the hardware, the number of threads and the libraries' versions.
         num_workers: The number of workers of the loader that was read last, if that is known.
         allow_change: The launch's setting of that name.
+        conditions: What else a subclass of `StepVerifier` needs to explain a difference.
     """
 
     ranks: Attempt
     platform: str
     num_workers: int | None = None
     allow_change: Sequence[str] = ()
+    conditions: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> "RecordedStep":
@@ -75,7 +78,7 @@ class RecordedStep:
 
 
 @dataclass
-class _Check:
+class ResumeCheck:
     """The progress of the check of this process's resume.
 
     Attributes:
@@ -108,7 +111,7 @@ class StepVerifier:
 
     Args:
         engine: The training's engine.
-        loaders: The script's loaders.
+        loaders: The script's loaders, unless outlast reads the data itself.
         is_enabled: Whether to record and compare anything.
 
     Attributes:
@@ -116,15 +119,17 @@ class StepVerifier:
     """
 
     allows_lost = False
+    num_records = NUM_VERIFIED_STEPS
+    """How many records follow a checkpoint."""
 
-    def __init__(self, engine: Engine, loaders: LoaderPositions, is_enabled: bool) -> None:
+    def __init__(self, engine: Engine, loaders: LoaderPositions | None, is_enabled: bool) -> None:
         self._engine = engine
         self._loaders = loaders
         self._is_enabled = is_enabled
         self._file = engine.run_dir / NEXT_LOSSES
         self._recording: dict[str, list[RecordedStep]] = {}
         """The steps since each checkpoint that has too few, by the checkpoint's id."""
-        self._check = _Check("", 0, [], [])
+        self._check = ResumeCheck("", 0, [], [])
         # This names the libraries that are imported, so every process describes it at the same place of the script.
         platform = describe_platform(engine.ranks.device, engine.config.training.deterministic)
         self._platform = engine.ranks.first(xxhash.xxh3_64_hexdigest(repr(platform).encode()))
@@ -139,9 +144,9 @@ class StepVerifier:
         """Whether the open step is to be verified."""
         return bool(self._check.expected)
 
-    def on_checkpoint(self) -> str:
-        """Note that the last step is checkpointed, and return an id for that checkpoint."""
-        checkpoint_id = f"{self._engine.step}:{self._engine.events.common['life']}"
+    def on_checkpoint(self, checkpoint_id: str = "") -> str:
+        """Note that the last step is checkpointed, and return that checkpoint's id, which is new by default."""
+        checkpoint_id = checkpoint_id or f"{self._engine.step}:{self._engine.events.common['life']}"
         if self._is_enabled:
             self._recording[checkpoint_id] = []
             # A resume from this checkpoint must not escape the rest of the present check.
@@ -162,20 +167,20 @@ class StepVerifier:
         stored = engine.ranks.first(self._read().get(checkpoint_id, {}) if self._is_enabled else {})
         attempts = engine.ranks.first(_attempts_in_launch(stored))
         has_failed = attempts.get("is_slow_way_due") is False
-        is_slow = not has_failed and engine.ranks.any(bool(attempts.get("is_slow_way_due") or loaders.needs_slow_way))
-        self._check = _Check(
+        needs_slow_way = attempts.get("is_slow_way_due") or (loaders and loaders.needs_slow_way)
+        is_slow = not has_failed and engine.ranks.any(bool(needs_slow_way))
+        has_slow_way = bool(loaders and loaders.has_stored_reads and loaders.needs_slow_way is None)
+        self._check = ResumeCheck(
             checkpoint_id,
             engine.step,
             expected=[*map(RecordedStep.from_json, stored.get("records", ()))],
             other_resume=[*map(RecordedStep.from_json, attempts.get("slow" if is_slow else "fast", ()))],
             is_slow=is_slow,
-            may_go_slow=engine.ranks.any(
-                loaders.has_stored_reads and loaders.needs_slow_way is None and not has_failed
-            ),
+            may_go_slow=engine.ranks.any(has_slow_way and not has_failed),
         )
         if is_slow:
             self._take_slow_way()
-        elif loaders.needs_slow_way:
+        elif loaders and loaders.needs_slow_way:
             loaders.needs_slow_way = None
 
     def on_resume(self, advice: Callable[[], str], restore_values: Callable[[], None]) -> None:
@@ -193,6 +198,7 @@ class StepVerifier:
             self._report("unverified", "the check is turned off")
             return
         self._recording[self._check.checkpoint_id] = []
+        assert self._loaders
         # A shuffle buffer, in a wrapper or in a worker, may give the right batches for two steps, and then others.
         self._check.has_other_wrappers = engine.ranks.any(self._loaders.has_other_wrappers())
         rereadings = self._loaders.rereadings
@@ -226,6 +232,7 @@ class StepVerifier:
 
     def _gather(self, record: StepRecord) -> RecordedStep:
         engine = self._engine
+        assert self._loaders
         return RecordedStep(
             ranks=[StepRecord(**values) for values in engine.ranks.all(asdict(record))],
             platform=self._platform,
@@ -264,6 +271,7 @@ class StepVerifier:
         """Compare the batches that the replay has read again with the checkpoint's hashes."""
         check = self._check
         ranks = self._engine.ranks
+        assert self._loaders
         rereadings = self._loaders.rereadings
         differing = [each for each in rereadings if each.found != each.expected]
         if not ranks.any(bool(differing)):
@@ -301,7 +309,8 @@ class StepVerifier:
         if check.excused:  # the weights differ already
             causes.add(Quantity.LOSS)
         has_other_workers = recorded.num_workers not in (None, found.num_workers)
-        if DATA in allowed or has_other_workers or self._engine.ranks.any(self._loaders.has_unordered_workers):
+        has_unordered_workers = bool(self._loaders and self._loaders.has_unordered_workers)
+        if DATA in allowed or has_other_workers or self._engine.ranks.any(has_unordered_workers):
             causes.add(Quantity.DATA)
         if recorded.platform != found.platform:
             causes.add(Quantity.LOSS)
@@ -333,7 +342,7 @@ class StepVerifier:
         if causes := [each.name.lower() for each in Quantity if each in varying]:
             reason = f"the {causes[0]} of step {self._engine.step + 1} differs between two equal resumes"
             self._engine.reproducibility.note_nondeterminism(reason, warns=True)
-        if Quantity.DATA in varying:
+        if Quantity.DATA in varying and self._loaders:
             self._loaders.needs_slow_way = False
         return with_effects(varying)
 
@@ -359,6 +368,7 @@ class StepVerifier:
                 logger.info(f"gave up reading the data again after {limit}")
                 launch_context.start_again()
 
+        assert self._loaders
         self._loaders.take_slow_way(on_read, has_time=lambda: time.monotonic() - started_at < MAX_SLOW_WAY_S / 2)
 
     def _start_again(self, message: str, **notes: bool) -> None:
@@ -409,9 +419,12 @@ class StepVerifier:
         check.is_bitwise = False
         engine = self._engine
         reason = f"in step {engine.step + 1} after a resume, {text or 'the results differ within rounding'}"
+        self._on_other_bits(reason, is_rounding=not text)
         engine.log(f"notice: {reason}, so the run continues, but not bitwise as without faults")
-        engine.reproducibility.note_nondeterminism(reason)
         self._report("inexact", text or "its results differ within rounding")
+
+    def _on_other_bits(self, reason: str, is_rounding: bool) -> None:
+        self._engine.reproducibility.note_nondeterminism(reason)
 
     def _report_unverified(self, reason: str) -> None:
         self._engine.log(f"notice: this resume can't be verified, because {reason}")
@@ -426,9 +439,9 @@ class StepVerifier:
         if not (self._recording and steps):
             return
         for recorded in self._recording.values():
-            recorded += steps[: NUM_VERIFIED_STEPS - len(recorded)]
+            recorded += steps[: self.num_records - len(recorded)]
         self._write()
-        self._recording = {key: each for key, each in self._recording.items() if len(each) < NUM_VERIFIED_STEPS}
+        self._recording = {key: each for key, each in self._recording.items() if len(each) < self.num_records}
 
     def _write(self) -> None:
         """Store the records. While a check is under way, the steps that it still expects count as made."""
@@ -454,7 +467,7 @@ class StepVerifier:
             write_atomic(self._file, text)
 
     def _read(self) -> dict[str, Any]:
-        with suppress(OSError, ValueError, AttributeError):
+        with suppress(OSError, ValueError, AttributeError, TypeError, KeyError):
             entries = bounded_json.load(self._file).items()
             return {key: with_records_by_rank(entry, self._engine.ranks.size) for key, entry in entries}
         return {}

@@ -25,7 +25,7 @@ from outlast.core.gradients.interface import mean_gradient_hash
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.run_dir.run_identity import CODE, CODEC
 from outlast.errors import EXIT_OK, UserError
-from outlast.programs.api.resume.resume_verification import DATA
+from outlast.programs.loops.step_record import DATA
 from outlast.programs.state.tracking.ownership import summarize
 from outlast.tools.replay.inspection import StepInspector
 from outlast.tools.replay.request import DONE, READY, ReplayRequest

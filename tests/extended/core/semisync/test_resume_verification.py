@@ -29,7 +29,7 @@ def test_a_new_host_finds_state_that_was_not_saved(tmp_path: Path, front_end: st
     flags = "--data-parallel=1", f"--checkpoint.store={tmp_path / 'store'}", *DILOCO
     launch(tmp_path / "first", front_end, *flags, words="lose stop", code=EXIT_STOPPED)
     output = launch(tmp_path / "second", front_end, *flags, code=EXIT_REFUSED)
-    assert "the data is the same, but the computation differs" in output
+    assert "changed the computation" in output
     assert STOP_STEP + 1 not in seen(tmp_path / "second", 0)
 
 
@@ -55,6 +55,6 @@ def test_a_difference_is_accepted_on_request_and_without_a_record(tmp_path: Path
     flags = "--data-parallel=1", *DILOCO
     launch(tmp_path / "allowed", "loop", *flags, words="lose stop", code=EXIT_STOPPED)
     unrecorded = shutil.copytree(tmp_path / "allowed", tmp_path / "unrecorded")
-    assert "allow_change permits" in launch(tmp_path / "allowed", "loop", *flags, "--allow-change=computation")
+    assert "after a resume, the loss was" in launch(tmp_path / "allowed", "loop", *flags, "--allow-change=computation")
     (unrecorded / "run/next_losses.json").unlink()
     assert "verified the resume" not in launch(unrecorded, "loop", *flags)

@@ -132,13 +132,14 @@ COMMON = (
     r"outlast launch: to fetch the results: outlast download store DIR",
 )
 BATCH = r"--data-parallel 2: each step has 2 microbatches of 4 samples: the global batch size is 8"
-VERIFIED = r"verified the resume: step 7 has the loss that was recorded"
+VERIFIED = r"verified the resume: step 7 has the recorded loss"
+BITWISE = "outlast launch: resumes: verified, bitwise as without faults"
 SURVIVE = r"outlast: making Trainer\.(train|fit) fault-tolerant"
 EXPECTED = {
-    "loop": (rf"{BATCH}; an epoch has 4 steps, so use that instead of len\(loader\) in a scheduler", VERIFIED),
-    "transformers": (SURVIVE, BATCH, VERIFIED),
+    "loop": (rf"{BATCH}; an epoch has 4 steps, so use that instead of len\(loader\) in a scheduler", VERIFIED, BITWISE),
+    "transformers": (SURVIVE, BATCH, VERIFIED, BITWISE),
     "lightning": (
-        *(SURVIVE, BATCH, VERIFIED),
+        *(SURVIVE, BATCH, VERIFIED, BITWISE),
         r"epoch \d, step \d: loss \S+  accuracy \S+",
     ),
     "built-in": (r"8 steps are \S+ epochs of the text", r"step \d/8  loss \S+  lr \S+  grad norm .*"),

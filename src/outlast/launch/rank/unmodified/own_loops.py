@@ -21,7 +21,7 @@ from outlast.errors import UserError
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, reject
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
-from outlast.launch.replicas.start_requests import request_start, wait_for_restart
+from outlast.launch.replicas.start_requests import wait_for_restart
 from outlast.programs.loops import source
 from outlast.programs.loops.discovery import FoundLoop, LoopFinder
 from outlast.programs.loops.instrumentation import instrumenting
@@ -68,7 +68,6 @@ class OwnLoops:
             from outlast.programs.loops.runtime import LoopRuntime  # other programs load neither
 
             self._patches.enter_context((loaders := LoaderPositions()).installed())
-            launch_context.start_again = lambda: request_start({})
             self._runtime = LoopRuntime(self._plan.nests, loaders, before_training)
             self._patches.enter_context(instrumenting(self._plan.nests, self._runtime, reject))
         elif not self._plan.obstacle:

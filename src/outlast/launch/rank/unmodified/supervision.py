@@ -23,6 +23,7 @@ from outlast.launch.rank.unmodified.rank_lookups import hide_torchrun_variables
 from outlast.launch.rank.unmodified.temporary_names import TemporaryNames
 from outlast.launch.rank.unmodified.torchft_scripts import reject_managers
 from outlast.launch.rank.unmodified.trainer_hooks import TrainerHooks
+from outlast.launch.replicas.start_requests import request_start
 from outlast.programs.api.adapters.wandb_runs import share_runs
 from outlast.programs.api.checks.collectives import watch_collectives
 from outlast.programs.trackers.mlflow_callback import defer_during_outages
@@ -44,6 +45,8 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     program = plan.program
     assert program
     launch_context.script_end = after_training = AfterTraining(plan.launched_at or time.time())
+    if launch_context.is_launched:
+        launch_context.start_again = lambda: request_start({})
     is_first_rank = RankEnv.from_env().rank == 0
     is_replicated = config.fault_tolerance.enable
     if options.default_seed is not None:

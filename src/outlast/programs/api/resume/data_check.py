@@ -33,11 +33,13 @@ from outlast.core.gradients.numerics.rounding import is_loss_rounding, likely_ke
 from outlast.core.run_dir.checkpoint_files import done_marker
 from outlast.core.run_dir.run_identity import MIXED_HARDWARE
 from outlast.errors import UserError
-from outlast.programs.api.resume.resume_verification import COMPUTATION, DATA, MAX_MICROBATCHES, TOLERANCE, is_close
+from outlast.programs.api.resume.resume_verification import TOLERANCE, is_close
 from outlast.programs.api.state.workload import CustomLoop
 from outlast.programs.api.step import Microbatch, Step, StepChecked
 from outlast.programs.api.steps.step_driver import StepDriver
 from outlast.programs.effects.diverted_writes import diverting_writes
+from outlast.programs.loops.step_record import COMPUTATION, DATA
+from outlast.programs.loops.step_recorder import MAX_COMPARED
 from outlast.utils.messages.credentials import redact_arguments
 from outlast.utils.patching import assigned
 from outlast.utils.user_program import script_text
@@ -173,7 +175,7 @@ class DataCheck:
         count = loop.spec.microbatches
         by_slot = loop.accumulator.mean_losses()
         indices = range(count) if sync.is_synchronous else sorted(sync.leased)[:count]
-        losses = {str(loop.microbatch_number(i)): repr(by_slot[sync.slot(i)]) for i in indices[:MAX_MICROBATCHES]}
+        losses = {str(loop.microbatch_number(i)): repr(by_slot[sync.slot(i)]) for i in indices[:MAX_COMPARED]}
         if loop.has_unreproducible_items or (self._has_data_hashes and not (plan.totals and plan.totals.tokens)):
             losses = {}
         origin = {"command": self._command, "machine": self._machine(), "step": plan.number, "losses": losses}

@@ -38,7 +38,7 @@ def compute_probe(loop: CustomLoop, runner: MicrobatchRunner, step: Step) -> Ite
     sync = cast("SemiSync", engine.sync)
     if _is_past_last_step(sync, step):
         return
-    recorded_loss = verifier.expected["losses"][0] if verifier.expected else None
+    recorded_loss = verifier.expected_loss
     if recorded_loss is None and engine.ranks.any(_may_affect_training(loop, runner)):
         return
 

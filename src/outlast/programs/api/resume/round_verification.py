@@ -6,10 +6,14 @@ probe before it trains, and must find the same loss.
 """
 
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from outlast.programs.api.resume.resume_verification import Record, ResumeVerifier, differs_by_rounding
+from outlast.core.events import kinds
+from outlast.programs.api.resume.resume_verification import BatchHash, ResumeVerifier
+from outlast.programs.data.batch_contents import hash_batch
+from outlast.programs.loops.step_record import Quantity, compare
+from outlast.programs.loops.verification import RecordedStep
 
 
 class RoundVerifier(ResumeVerifier):
@@ -19,9 +23,15 @@ class RoundVerifier(ResumeVerifier):
         has_step_setup: Whether user code may run between the start of a step and its microbatches.
     """
 
+    num_records = 1
     has_step_setup = True
     _identified_at = (-1, -1)
     """The value of `_progress` for which the state's id holds."""
+    _probe_conditions: Mapping[str, Any] = {}
+
+    @property
+    def is_enabled(self) -> bool:
+        return self.is_requested and not self._engine.reproducibility.nondeterminism
 
     @property
     def _progress(self) -> tuple[int, int]:
@@ -33,39 +43,42 @@ class RoundVerifier(ResumeVerifier):
         """Whether the state is still that of the checkpoint which was written or loaded last."""
         return bool(self._state_id) and self._identified_at == self._progress
 
-    def on_checkpoint(self) -> None:
+    def on_save(self) -> None:
         if not self._is_identified:
             # The id is random, because each group would save its own variables for the same round.
+            self.load_metadata({}, is_checkpoint=False)
             self._state_id = f"{self._engine.step}:{uuid.uuid4().hex}"
-            self._identified_at = self._progress
-            self.expected = None
-            self._has_checkpoint = True
+            super().on_save()
 
     def metadata(self) -> dict[str, Any]:
         return super().metadata() if self._is_identified else {"state_id": ""}
 
     def load_metadata(self, metadata: Mapping[str, Any], is_checkpoint: bool) -> None:
-        self._state_id = ""
-        self.expected = None
-        self._has_checkpoint = False
-        if self._engine.sync.round:  # otherwise the checkpoint and its record may be those of a synchronous warm-up
-            self._adopt(metadata, is_checkpoint)
-            self._identified_at = self._progress
+        # Before the first round, the checkpoint and its record may be those of a synchronous warm-up.
+        super().load_metadata(metadata if self._engine.sync.round else {}, is_checkpoint)
+        self._identified_at = self._progress
+        self._engine.microbatch_events.hold(False)
 
     @property
-    def needs_record(self) -> bool:
-        return self.is_enabled and self._has_checkpoint and self._is_identified
+    def lacks_record(self) -> bool:
+        return super().lacks_record and self._is_identified
 
     @property
     def needs_probe(self) -> bool:
         """Whether the open step must begin with a probe."""
-        return self.is_enabled and (self._has_checkpoint or bool(self.expected)) and self._is_identified
+        return self.is_enabled and self.needs_record and self._is_identified
 
     @property
     def hashes_batch(self) -> bool:
         return self.needs_probe
 
-    def on_probe(self, loss: float, batch: int | None, is_extra: bool, has_own_weights: bool) -> None:
+    def hash_batch(self, batch: Any) -> BatchHash:
+        return [[str(hash_batch(batch))], False]  # even the smallest change of a batch excuses its loss here
+
+    def on_gradient(self, losses: Sequence[float], batch: BatchHash | None) -> None:
+        """Do nothing, because the steps of a synchronous warm-up aren't verified."""
+
+    def on_probe(self, loss: float, batch: BatchHash | None, is_extra: bool, has_own_weights: bool) -> None:
         """Record or verify the loss of a probe. All ranks call this together.
 
         Args:
@@ -77,34 +90,48 @@ class RoundVerifier(ResumeVerifier):
         Raises:
             UserError: The loss differs from the recorded one for no known reason.
         """
-        conditions = {"is_extra": is_extra, "has_own_weights": has_own_weights, "ranks": self._engine.ranks.size}
-        found = {**self._describe([loss], batch), **conditions}
-        if self.expected:
-            self._verify(self.expected, found)
-        else:
-            self._write(found)
-        self._has_checkpoint = False
+        ranks = self._engine.ranks
+        self._probe_conditions = {"is_extra": is_extra, "has_own_weights": has_own_weights, "ranks": ranks.size}
+        self._observe(self._describe([loss], batch))
 
-    def _on_mismatch(self, recorded: Record, found: Record, names: list[str], text: str) -> None:
-        """Reject the resume, unless semi-synchronous training itself may have caused the difference."""
+    def _conditions(self) -> dict[str, Any]:
+        return {**super()._conditions(), **self._probe_conditions}
+
+    def _explained(self, recorded: RecordedStep, found: RecordedStep) -> set[Quantity]:
+        """Also excuse what semi-synchronous training itself may have caused."""
         engine = self._engine
-        where = f"in step {self._engine.step + 1}"
-        if engine.reproducibility.gpu_difference or recorded["ranks"] != found["ranks"]:
-            engine.log(f"notice: {where}, {text}. Continuing, because the GPU or the number of ranks has changed")
-        elif cause := find_harmless_cause(recorded, found, self.has_step_setup):
-            engine.log(f"warning: {where}, {text}. Continuing, because {cause}. {self._advice()}")
-        else:
-            raise self._rejection(names, text)
+        explained = super()._explained(recorded, found)
+        differences = compare(recorded.ranks, found.ranks)
+        large = [each for quantity, each in differences.items() if not (each.is_rounding or quantity in explained)]
+        has_other_ranks = recorded.conditions["ranks"] != found.conditions["ranks"]
+        if not large or has_other_ranks or engine.reproducibility.gpu_difference:
+            return {*Quantity}
+        cause = find_harmless_cause(recorded, found, self.has_step_setup)
+        if not cause:
+            return explained
+        engine.log(
+            f"warning: in step {engine.step + 1}, {large[-1].text}. Continuing, because {cause}. {self._advice()}"
+        )
+        return {*Quantity}
+
+    def _start_again(self, message: str, **notes: bool) -> None:
+        """Do nothing, because `probe.py` has found out whether the probe differs from itself."""
+
+    def _report_difference(self, text: str) -> None:
+        self._engine.log(
+            f"notice: in step {self._engine.step + 1} after a resume, {text or 'the loss differs within rounding'}"
+        )
+
+    def _report(self, result: kinds.ResumeResult, reason: str) -> None:
+        """Emit no event, because a fault changes the bits of a semi-synchronous run even if nothing is lost."""
 
 
-def find_harmless_cause(recorded: Record, found: Record, has_step_setup: bool) -> str:
+def find_harmless_cause(recorded: RecordedStep, found: RecordedStep, has_step_setup: bool) -> str:
     """Return how two probes may have different losses although nothing was lost, or an empty string."""
-    if differs_by_rounding(recorded, found):
-        return "rounding may explain that"
-    if recorded["batch"] != found["batch"]:
+    if Quantity.DATA in compare(recorded.ranks, found.ranks):
         return "a sampler or dataset that changes during training may explain that"
-    if has_step_setup and recorded["has_own_weights"]:
+    if has_step_setup and recorded.conditions["has_own_weights"]:
         return "the code before a step's microbatches may have used the group's own weights, which aren't saved"
-    if has_step_setup and recorded["is_extra"] != found["is_extra"]:
+    if has_step_setup and recorded.conditions["is_extra"] != found.conditions["is_extra"]:
         return "the code before a step's microbatches may act differently in an extra step"
     return ""

@@ -5,9 +5,9 @@ from typing import Any
 
 from torch import nn
 
-from outlast.programs.api.resume.resume_verification import DATA
 from outlast.programs.api.state.batch_feed import BatchFeed
 from outlast.programs.api.state.variables import ScriptVariables
+from outlast.programs.loops.step_record import DATA
 from outlast.programs.migrations.attributes import earlier_formats
 from outlast.programs.state.fingerprint.dataset import digest_datasets
 from outlast.programs.state.fingerprint.entries import FingerprintEntries

@@ -96,6 +96,8 @@ class CustomLoop(Workload):
         """Whether a batch that wasn't assigned to this group is too slow to read."""
         self.is_probing = False
         """Whether the open microbatch is computed only to verify a semi-synchronous resume; see `probe.py`."""
+        self.is_stopping = False
+        """Whether the open step follows a stop's checkpoint, and only serves to verify its resume."""
         self.has_unreproducible_items = False
         """Whether the script has called `step.map` with `reproducible=False`."""
         self.undo_microbatches: Callable[[], None] | None = None

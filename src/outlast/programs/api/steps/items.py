@@ -87,8 +87,9 @@ class ItemMapper:
     def _declare_unreproducible(self) -> None:
         self._loop.has_unreproducible_items = True
         reason = "it takes results from outside, such as from a server"
-        if not self._engine.reproducibility.nondeterminism:
-            self._engine.reproducibility.note_nondeterminism(reason)
+        is_known = bool(self._engine.reproducibility.nondeterminism)
+        self._engine.reproducibility.note_nondeterminism(reason)
+        if not is_known:
             message = (
                 f"warning: this program isn't reproducible: {reason}. The groups stay equal, but a restart may change "
                 "the result, and rechecks are off; see 'Servers, sandboxes and judges' in `outlast docs scripts`"

@@ -6,20 +6,26 @@ step. `StepSequence._generate` is the whole run as one generator, and the script
 1. After a resume, it may yield the run's first step again, to check that its losses are unchanged (`data_check`).
 2. For each step that the engine plans, it opens the step, yields it, and commits it. `StepDriver` handles what happens
    within the step.
-3. If the run is stopped, it writes the last checkpoint and yields the beginning of one more step. The resumed run is
-   verified against the loss of that step's first microbatch (`resume_verification`).
+3. If the run is stopped, it stores the last checkpoint and yields one more step, against which the resumed run is
+   verified (`resume_verification`). That step is never committed, and its effects are discarded. If it might take long
+   or leave an effect, it ends after its first microbatch.
 
 The *tracked values* are those that training changes outside any `state_dict()`, such as a `best_loss`. After a
 checkpoint or a peer's state was loaded, they are assigned when the next step opens, unless the front end does that.
 """
 
+import math
 import time
 from collections.abc import Generator, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, NoReturn, cast
 
+from torch import nn
+
+from outlast.config.context.launch_context import launch_context
 from outlast.core.engine.local_coordinator import LocalCoordinator
 from outlast.core.engine.step_plan import StepPlan
+from outlast.core.events import NullEventLog
 from outlast.core.lifecycle.outcome import Ended
 from outlast.errors import EXIT_OK, EXIT_STOPPED, StorageError, UserError
 from outlast.programs.api.adapters.wandb_runs import follow_leader
@@ -29,6 +35,13 @@ from outlast.programs.api.state.workload import CustomLoop
 from outlast.programs.api.step import Microbatch, Step
 from outlast.programs.api.steps.seed_sections import END
 from outlast.programs.api.steps.step_driver import StepDriver
+from outlast.programs.effects.discarded_steps import (
+    MIN_RECORDING_S,
+    discarding_effects,
+    is_evaluation,
+    may_leave_effects,
+)
+from outlast.utils.patching import assigned
 
 if TYPE_CHECKING:
     from outlast.core.semisync.strategy import SemiSync
@@ -51,7 +64,6 @@ class StepSequence:
         current: The step that is open.
         is_checking_data: Whether `current` is the run's first step again, recomputed to check the data.
         is_repeating: Whether the script is running code whose effects the loaded state already includes.
-        is_stopping: Whether `current` is opened only to record a loss, after the last checkpoint.
     """
 
     def __init__(
@@ -69,9 +81,17 @@ class StepSequence:
         self._feed = feed
         self._epochs = epochs
         self.current: Step | None = None
-        self.is_checking_data = self.is_repeating = self.is_stopping = False
+        self.is_checking_data = self.is_repeating = False
         self._steps = self._generate()
         self._opened_at = time.monotonic()
+        self._fastest_step_s = math.inf
+        self._isolation = ExitStack()
+        """Discards the effects of the step after a stop's checkpoint."""
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `current` is opened only to be recorded, after the last checkpoint."""
+        return self._loop.is_stopping
 
     @property
     def interruption(self) -> BaseException | None:
@@ -88,7 +108,27 @@ class StepSequence:
         if self.current is not None:
             self.current.close()
         self._steps.close()
-        self.is_stopping = False
+        self._isolation.close()
+        self._loop.verifier.close()
+        self._loop.is_stopping = False
+
+    def end_update(self) -> None:
+        """Note that the open step's update has ended, and that at most its logging, evaluation and saving follow.
+
+        Raises:
+            UserError: It is one of the steps after a resume, and differs from its record.
+            Ended: It follows a stop's checkpoint.
+        """
+        if self.current is None or not self.current.settled:
+            return
+        with self._driver.noting_interruption():
+            self._loop.verifier.on_update()
+        self.end_if_stopping()
+
+    def end_if_stopping(self) -> None:
+        """Raise `Ended` if the open step follows a stop's checkpoint, and so must not go on."""
+        if self.is_stopping:
+            self._stop()
 
     def abandon(self) -> NoReturn:
         """Skip the rest of the script before the open step's update, because this group stops."""
@@ -97,6 +137,8 @@ class StepSequence:
 
     def _stop(self) -> NoReturn:
         """Raise `Ended`, with exit code 0 if the peers have finished the run."""
+        self._loop.verifier.close()
+        self._isolation.close()
         with self._driver.noting_interruption():
             raise Ended(EXIT_OK if self._engine.ranks.first(self._engine.is_done()) else EXIT_STOPPED)
 
@@ -141,6 +183,7 @@ class StepSequence:
         step.is_idle = plan.is_idle
         self._open(step)
         yield from self._driver.body(step, self._microbatches(step, plan))
+        self.end_update()
         self.current = None
         if plan.is_inner:  # semi-synchronous groups commit only whole rounds
             self._loop.state.capture_update()
@@ -200,13 +243,15 @@ class StepSequence:
             self._loop.side_effects.watch_signals()
 
     def _record_next_step(self) -> Iterator[Step]:
-        """Write a stopped run's checkpoint, and then yield the next step as far as its first microbatch."""
+        """Write a stopped run's checkpoint, and then yield the next step, or as far as its first microbatch."""
         engine = self._engine
         if engine.ranks.any(not self._loop.verifier.is_enabled):
             return
         engine.discard()
+        started_at = time.monotonic()
         engine.finish(mark_done=False)
-        if not self._loop.verifier.needs_record or engine.ranks.any(engine.stop.must_abandon_step()):
+        storing_s = time.monotonic() - started_at
+        if not self._loop.verifier.lacks_record or engine.ranks.any(engine.stop.must_abandon_step()):
             return
         number = self._num_counted + 1
         tracker = self._loop.tracker
@@ -218,9 +263,44 @@ class StepSequence:
             self._stop()
 
         self.current = step = Step(number)
-        self.is_stopping = True
+        self._loop.is_stopping = True
         with suppress(UserError):  # the script has left the step
-            yield from self._driver.body(step, microbatches())
+            if engine.ranks.any(not self._may_make_whole_step(storing_s)):
+                yield from self._driver.body(step, microbatches())
+            else:
+                yield from self._make_discarded_step(step)
+
+    def _may_make_whole_step(self, storing_s: float) -> bool:
+        """Return whether the step after a stop may include its update. The checkpoint has taken `storing_s`."""
+        engine = self._engine
+        if engine.config.fault_tolerance.semi_sync_method:
+            return False
+        is_only_group = launch_context.is_launched and launch_context.is_only_group
+        if engine.config.fault_tolerance.enable and not (is_only_group and engine.coordinator.num_groups == 1):
+            return False  # a peer may be loading this group's state
+        if engine.ranks.size > 1 and not self._loop.objects.front_end.has_fixed_loop:
+            return False  # a rank that ended at an evaluation could leave the others in a collective
+        step_s = self._fastest_step_s
+        is_in_time = step_s <= max(MIN_RECORDING_S, storing_s) and not engine.stop.must_abandon_step(step_s)
+        return is_in_time and not may_leave_effects(engine)
+
+    def _make_discarded_step(self, step: Step) -> Iterator[Step]:
+        """Yield the step after a stop's checkpoint, until its update has ended or it begins to evaluate."""
+        engine = self._engine
+        trained = {*map(id, self._loop.objects.trained_parameters().values())}
+
+        def end_before_evaluation(module: nn.Module | None) -> None:
+            if module is not None and is_evaluation(module, trained):
+                self._stop()
+
+        if engine.ranks.size == 1:
+            self._loop.verifier.before_update_work = end_before_evaluation
+        self._isolation.enter_context(assigned(engine, "events", NullEventLog(**engine.events.common)))
+        self._isolation.enter_context(discarding_effects(engine))
+        engine.plan = plan = next(engine.sync.local_steps())
+        self._loop.open_step(may_export=False)
+        yield from self._driver.body(step, self._microbatches(step, plan))
+        self.end_update()
 
     @property
     def _num_counted(self) -> int:
@@ -237,8 +317,8 @@ class StepSequence:
         if engine.ranks.first(verifier.is_enabled and first is not None):
             engine.discard()
             engine.finish(mark_done=False)
-            if verifier.needs_record:
-                verifier.on_losses(*first or ([], None))
+            if verifier.lacks_record:
+                verifier.on_first_loss(*first or ([], None))
 
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
@@ -282,6 +362,7 @@ class StepSequence:
         if self._feed and engine.step + 1 < engine.total_steps:
             next_epoch, _ = self._feed.position(engine.step + 2)  # the engine hasn't counted the open step yet
             state.is_ending |= self.is_past_last_epoch(next_epoch)
+        self._fastest_step_s = min(self._fastest_step_s, time.monotonic() - self._opened_at)
         state.capture_update()
         engine.advance(state.describe_values)
         state.hash_update(plan)

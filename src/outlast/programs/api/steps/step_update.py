@@ -26,6 +26,7 @@ from outlast.programs.api.microbatches.microbatch_runner import (
     MicrobatchRunner,
 )
 from outlast.programs.api.microbatches.phases import reduce_phase
+from outlast.programs.api.resume.resume_verification import BatchHash
 from outlast.programs.api.state.built_in_objects import BuiltInObjects
 from outlast.programs.api.state.step_results import StepResult, find_result
 from outlast.programs.api.state.variables import ScriptVariables
@@ -63,7 +64,7 @@ class StepUpdate:
         self.cleanup = ExitStack()
         self._last_results: dict[int, StepResult] = {}
         """The result of each phase in the last inner step that had targets."""
-        self._batch_hash: int | None = None
+        self._batch_hash: BatchHash | None = None
         """The hash of the step's first batch, if a resume is to be verified against it."""
         self._overflowed_scale: float | None = None
         """The loss scale, if it has made the current gradient overflow."""
@@ -111,8 +112,8 @@ class StepUpdate:
         if plan.is_inner:
             plan.skipped = step.skipped or ""
         elif not plan.is_replay:
-            if state.verifier.hashes_batch and totals.tokens:
-                state.verifier.on_losses(self._loop.accumulator.mean_losses(), self._batch_hash)
+            if totals.tokens and state.verifier.wants_gradient:
+                state.verifier.on_gradient(self._loop.accumulator.mean_losses(), self._batch_hash)
             engine.microbatch_events.release()
             fields = dict(plan.commit_fields)
             if self._feed and not self._runner.is_skipping:
