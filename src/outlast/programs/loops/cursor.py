@@ -58,6 +58,10 @@ class CursorListener(Protocol):
         """Handle a loop's request for its next item, which ends a step if the script has made an update."""
         ...
 
+    def on_pass(self) -> None:
+        """Note that a loop begins a new pass."""
+        ...
+
     def on_arrival(self) -> None:
         """Restore the whole state, because all loops have reached their stored positions."""
         ...
@@ -171,6 +175,7 @@ class Cursor:
             self._is_repeating_pass = False
             self._listener.restore_moment(position.at_pass, repeats_pass=True)
             return
+        self._listener.on_pass()
         position.num_passes += 1
         position.at_pass = None
         if depth + 1 < len(self._names) and self._listener.wants_moments(depth) and self.is_resumable:

@@ -3,8 +3,12 @@
 Recording a moment makes the tracker examine the whole script, which may take longer than a short pass, such as that of
 a GAN whose innermost loop trains the critic five times. So a short pass gets moments only if a checkpoint is expected
 during it. Any other checkpoint, such as that of a stop, waits for the next pass.
+
+A long pass can do without them too if it is a single step, as in transformers' `Trainer`, whose innermost loop has the
+microbatches. A checkpoint then waits for the end of that pass, which a restarted script needn't repeat.
 """
 
+import math
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -15,7 +19,7 @@ from outlast.core.gradients.numerics.rng import generator_states, global_generat
 from outlast.programs.state.tracking.tracker import StateTracker
 
 SHORT_PASS_S = 2.0
-"""A loop with a longer pass always gets moments, because a stop couldn't wait for its next."""
+"""How long a stop's checkpoint may wait for a pass to end."""
 MAX_UNRECORDED_STEPS = 100
 """The most steps between two passes with moments, in which checkpoints by time can be written."""
 MIN_SHORT_PASSES = 3
@@ -26,13 +30,23 @@ _BEFORE_TRAINING = 0
 
 @dataclass
 class PassLengths:
-    """The longest pass of an outer loop that this process has seen."""
+    """The longest pass of an outer loop that this process has seen.
+
+    Attributes:
+        ends_after_step: Whether each pass has ended soon after a step, and no inner loop has made a pass in between.
+    """
 
     began_at: float
     began_at_step: int
     num_passes: int = 0
     seconds: float = 0.0
     steps: int | None = None
+    ends_after_step: bool = True
+
+    @property
+    def is_long_step(self) -> bool:
+        """Whether a stop couldn't wait for the next pass, but can wait for the end of this one, after its only step."""
+        return self.seconds > SHORT_PASS_S and self.steps == 1 and self.ends_after_step
 
     def begin_pass(self, now: float, step: int) -> None:
         """Note that a pass has ended, and another begins."""
@@ -43,8 +57,8 @@ class PassLengths:
         self.began_at_step = step
 
     def may_hold_checkpoint(self, interval: int) -> bool:
-        """Return whether the present pass may be long, or may reach a checkpoint at a multiple of some steps."""
-        if not self.steps or self.seconds > SHORT_PASS_S:
+        """Return whether the present pass may go on for long after a step, or may reach a multiple of some steps."""
+        if not self.steps or (self.seconds > SHORT_PASS_S and not self.is_long_step):
             return True
         step = self.began_at_step
         return any(passes_multiple(step, step + self.steps, each) for each in (interval, MAX_UNRECORDED_STEPS))
@@ -65,6 +79,26 @@ class Moments:
         self._tracker = tracker
         self.rngs = dict(rngs)
         self._lengths = dict[int, PassLengths]()
+        self._stepped_at = -math.inf
+        """When the last step has ended, unless a pass has begun since."""
+
+    @property
+    def has_long_steps(self) -> bool:
+        """Whether an outer loop's passes lack moments because a checkpoint can wait for their ends."""
+        return any(each.is_long_step for each in self._lengths.values())
+
+    def on_step(self) -> None:
+        """Note that a step has ended."""
+        self._stepped_at = time.monotonic()
+
+    def on_pass(self) -> None:
+        """Note that any loop begins a pass."""
+        self._stepped_at = -math.inf
+
+    def on_pass_end(self, depth: int) -> None:
+        """Note that a loop has ended a pass, without an update since the last step."""
+        if depth in self._lengths and time.monotonic() - self._stepped_at > SHORT_PASS_S:
+            self._lengths[depth].ends_after_step = False
 
     def are_worthwhile(self, depth: int, step: int, interval: int) -> bool:
         """Note that an outer loop begins a pass after some steps, and return whether that should get moments."""

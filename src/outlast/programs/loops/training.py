@@ -78,6 +78,8 @@ class ScriptTraining:
         self._until_next_loop = ExitStack()
         self._muted_output = MutedOutput()
         self._is_stopping = False
+        self._awaits_pass_end = False
+        """Whether the last step lacked moments, and can still get a checkpoint at the end of its outer pass."""
         self.steps_after_stop: StepsAfterStop | None = None
 
         settings = run_settings(launch_context, run_dir=str(launch_context.run_dir))
@@ -217,6 +219,11 @@ class ScriptTraining:
             self._tracker.program.frames.release_values()
         return is_wanted
 
+    def on_pass(self) -> None:
+        """Note that a loop begins a new pass."""
+        self._checkpoint_between_passes(is_possible=False)
+        self._moments.on_pass()
+
     def record_moment(self) -> int:
         """Record the script's values and RNGs, and return a number for them."""
         self._iterators.await_prefetching()
@@ -272,10 +279,17 @@ class ScriptTraining:
             self.steps_after_stop.on_request(has_updated=bool(self._observer.optimizers))
             self._observer.clear()
         if not self._observer.optimizers:
+            if self.cursor.positions[-1].num_passes:
+                self._moments.on_pass_end(depth=len(self.cursor.positions) - 1)
+            if self.cursor.is_resumable:
+                self._checkpoint_between_passes(is_possible=True)
             return
+        self._checkpoint_between_passes(is_possible=False)
         self._commit()
         flags = [engine.stop.requested, not self.cursor.is_resumable, bool(engine.reproducibility.own_nondeterminism())]
-        self._is_stopping, lacks_moments, is_nondeterministic = map(any, zip(*engine.ranks.all(flags), strict=True))
+        shared = zip(*engine.ranks.all([*flags, self._moments.has_long_steps]), strict=True)
+        self._is_stopping, lacks_moments, is_nondeterministic, has_long_steps = map(any, shared)
+        self._awaits_pass_end = lacks_moments and has_long_steps
         engine.reproducibility.share_nondeterminism(is_found=is_nondeterministic)
         if self._is_stopping and not lacks_moments:
             self._stop()
@@ -283,6 +297,28 @@ class ScriptTraining:
         if not lacks_moments:
             engine.after_commit()
         self._begin_step()
+        self._moments.on_step()
+
+    def _checkpoint_between_passes(self, is_possible: bool) -> None:
+        """Stop or start a due checkpoint, if the last step awaits that and all ranks have ended their outer passes.
+
+        Each rank calls this before its next pass, wherever that is, because the ranks' loops may differ in length.
+
+        Raises:
+            Ended: The run was asked to stop, and its checkpoint is stored.
+        """
+        if not self._awaits_pass_end:
+            return
+        self._awaits_pass_end = False
+        engine = self._engine
+        if engine.ranks.any(not is_possible):
+            return
+        # An open record has begun in the innermost loop, and so doesn't fit a resume from here.
+        if self._is_stopping and not self._verifier.is_checking:
+            self._stop()
+        elif not self.recorder.is_recording:
+            engine.after_commit()
+            self._begin_step()
 
     def _begin_step(self) -> None:
         self._iterators.begin_step()
@@ -378,6 +414,7 @@ class ScriptTraining:
         """
         engine = self._engine
         rngs = read_rngs()
+        self._checkpoint_between_passes(is_possible=False)
         engine.sync.round = 1
         if not self.ending:
             self.ending = ending

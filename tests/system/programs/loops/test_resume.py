@@ -7,11 +7,12 @@ from textwrap import indent
 import pytest
 from own_loops.forks import KILLED, Script
 
-from outlast.core.checkpoint.state_dict import newest
+from outlast.core.checkpoint.state_dict import StoredState, newest
 from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.programs.loops import training
 from outlast.programs.loops.first_start import describe_start
+from outlast.programs.loops.state import Position
 from outlast.utils.patching import replaced
 
 SETUP = """
@@ -243,6 +244,60 @@ def test_a_long_stage_after_a_short_warm_up_can_be_stopped(tmp_path: Path) -> No
     script = Script(tmp_path, f"{SETUP}\n{loops}\nfinish(model)")
     assert script.run(100, fault_after=10, stops=True).code == EXIT_STOPPED
     assert script.run(100).result == script.expected
+
+
+LONG_STEPS = f"""{SETUP}
+from outlast.programs.loops import moments
+from outlast.programs.state.tracking.tracker import StateTracker
+
+# Only the decisions about moments see this clock, which is in a module that isn't tracked.
+sys.now = 0.0
+moments.time = type("Clock", (), {{"monotonic": lambda: sys.now}})
+begin_epoch = StateTracker.begin_epoch
+StateTracker.begin_epoch = lambda *args: print("recording a moment") or begin_epoch(*args)
+
+for epoch in range(4):
+    batches = iter(loader)
+    for step in range(3):
+        parts = [next(batches) * random.random() for _ in range(2)]
+        for index, x in enumerate(parts):
+            sys.now += 10
+            update(x) if index == 1 else model(x).mean().backward()
+        sys.now += AFTER_STEP_S
+        model[0].bias.data *= 0.9
+    sys.now += 100
+finish(model)
+"""
+
+
+@pytest.mark.parametrize(("after_step_s", "num_moments", "num_loops"), [(0, 8, 2), (10, 22, 3)])
+def test_a_long_pass_that_ends_with_its_step_needs_no_moments(
+    tmp_path: Path, after_step_s: int, num_moments: int, num_loops: int
+) -> None:
+    """Each of the three epochs has two moments, and so has the first step. A stop still loses no step."""
+    script = Script(tmp_path, f"AFTER_STEP_S = {after_step_s}\n{LONG_STEPS}")
+    stopped = script.run(100, fault_after=8, stops=True)
+    assert stopped.code == EXIT_STOPPED and stopped.output.count("recording a moment") == num_moments, stopped.output
+    checkpoint = newest(script.run_dir)
+    assert checkpoint and checkpoint.step == 8
+    stored = StoredState("", checkpoint.meta, checkpoint.layout, checkpoint.read_into)
+    assert len(Position.read(stored).loops) == num_loops
+    outcome = script.run(100)
+    assert outcome.result == script.expected and "warning" not in stopped.output + outcome.output, outcome.output
+    assert ("verified the resume" in outcome.output) or num_loops == 3
+
+
+def test_a_checkpoint_by_time_follows_a_long_pass_without_moments(tmp_path: Path) -> None:
+    due_after_step_6 = (
+        "from outlast.core.checkpoint.interim import InterimSchedule\n"
+        "InterimSchedule.is_due = lambda self, *_, **__: self._step == 6\n"
+    )
+    script = Script(tmp_path, f"AFTER_STEP_S = 0\n{due_after_step_6}{LONG_STEPS}")
+    assert script.run(100, fault_after=9).code == KILLED
+    checkpoint = newest(script.run_dir)
+    assert checkpoint and checkpoint.step == 6
+    outcome = script.run(100)
+    assert outcome.result == script.expected and "verified the resume: the steps up to 8" in outcome.output
 
 
 def test_events_have_the_sum_of_the_losses_and_a_traceback_has_the_scripts_line(tmp_path: Path) -> None:
