@@ -32,17 +32,19 @@ class CheckpointCost:
         pause_s: Seconds for which it paused training.
         write_s: Seconds that writing it took.
         upload_s: Seconds that uploading it took.
+        capture_s: Seconds that finding and copying the state took, before the write. They are part of the pause.
     """
 
     num_bytes: int = 0
     pause_s: float = 0.0
     write_s: float = 0.0
     upload_s: float = 0.0
+    capture_s: float = 0.0
 
     @property
     def save_s(self) -> float:
         """Seconds until a checkpoint that starts now is in the store, or without one, on disk."""
-        return self.write_s + self.upload_s
+        return self.capture_s + self.write_s + self.upload_s
 
     @property
     def min_interval_s(self) -> float:

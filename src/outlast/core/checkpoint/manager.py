@@ -125,7 +125,7 @@ class CheckpointManager:
         writer = self.writer
         upload_s = self.store.upload_s if self.store else 0.0
         pause_s = writer.pause_s and writer.pause_s + self.peers().hash_s
-        return CheckpointCost(writer.num_bytes, pause_s, writer.write_s, upload_s)
+        return CheckpointCost(writer.num_bytes, pause_s, writer.write_s, upload_s, writer.capture_s)
 
     def use_only_interval(self, interval: int) -> None:
         """Write checkpoints at another interval than the program has chosen, and no interim ones."""

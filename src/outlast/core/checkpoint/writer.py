@@ -4,8 +4,8 @@ import json
 import math
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -44,6 +44,7 @@ class CheckpointWriter:
         running: The write that has been started and not collected, if any.
         num_bytes: The size of the last checkpoint, or an estimate.
         pause_s: Seconds for which it paused training.
+        capture_s: The part of those before its write began.
         write_s: Seconds that writing it took.
     """
 
@@ -60,12 +61,21 @@ class CheckpointWriter:
         self.running: WriterThread | None = None
         self.num_bytes = 0
         self.pause_s = 0.0
+        self.capture_s = 0.0
         self.write_s = 0.0
+        self._examination_s = 0.0
 
     def estimate_size(self, state: Mapping[str, Tensor]) -> int:
         """Return the bytes of a checkpoint of some tensors, and use that as `num_bytes` until one has been written."""
         self.num_bytes = sum(t.numel() * t.itemsize for t in state.values())
         return self.num_bytes
+
+    @contextmanager
+    def examining(self) -> Iterator[None]:
+        """Context manager in which a front end finds each step's state. That counts as part of a checkpoint's pause."""
+        started = time.perf_counter()
+        yield
+        self._examination_s = time.perf_counter() - started
 
     def start(
         self,
@@ -79,7 +89,7 @@ class CheckpointWriter:
         The last state no longer changes, so it needs no copy. It is always written in the background, so that the
         caller can enforce its deadline.
         """
-        started = time.perf_counter()
+        started = time.perf_counter() - self._examination_s
         growth_s = self.buffer.growth_s
         state, metadata = get_state()
         is_async = config.checkpoint.async_mode == "async"
@@ -88,6 +98,7 @@ class CheckpointWriter:
             config, self._writer_ranks, step, tensors, metadata, self._damaged, self._in_use, self._on_written
         )
         write.blocked_s = seconds_since(started)
+        self.capture_s = write.blocked_s - (self.buffer.growth_s - growth_s)
         if is_async or is_last:
             write.start()
         else:

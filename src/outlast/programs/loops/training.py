@@ -370,7 +370,8 @@ class ScriptTraining:
             self._state.refresh()
             self._structure.before_microbatches()
         tracker.begin_update()
-        tracker.commit(step, is_checkpoint=False)
+        with self._engine.checkpoints.writer.examining():
+            tracker.commit(step, is_checkpoint=False)
         tracker.program.frames.release_values()
         for optimizer in self._observer.optimizers:
             if not any(inner in self._objects.optimizers for inner in optimizers_in(optimizer, set())):

@@ -1,18 +1,22 @@
 """Checkpoints by time: their schedule, what is kept, and their upload while a step runs."""
 
 import threading
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from tiny_runs import events_of, tiny_config, tiny_trainer
 
+import outlast
 from outlast.config.settings import CheckpointSettings
 from outlast.core.checkpoint import interim, retention
 from outlast.core.checkpoint.interim import CheckpointCost, describe_schedule, is_due_by_time
 from outlast.core.checkpoint.writer import WriterThread
+from outlast.programs.state.tracking.tracker import StateTracker
 
 seconds = st.floats(0.01, 600)
 
@@ -54,6 +58,30 @@ def test_the_line_has_the_interval_the_work_at_risk_and_the_traffic():
     )
     line = describe_schedule(120, CheckpointCost(84 * 10**9, 4, 60, 140), 1, 500, 25, True)
     assert line.startswith("warning: checkpointing every 7:00") and "saving takes 200 s" in line
+
+
+def test_the_trackers_time_counts_in_the_cost_and_in_the_grace_period(tmp_path, monkeypatch):
+    clock = SimpleNamespace(skipped_s=0.0)
+    perf_counter, examine = time.perf_counter, StateTracker._examine
+
+    def examine_slowly(tracker):
+        clock.skipped_s += 1000
+        return examine(tracker)
+
+    monkeypatch.setattr(time, "perf_counter", lambda: perf_counter() + clock.skipped_s)
+    monkeypatch.setattr(StateTracker, "_examine", examine_slowly)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    with outlast.run(str(tmp_path), model, optimizer, steps=5, checkpoint_every=3) as run:
+        for step in run:
+            wait_for_writes()
+            if step == 5:
+                cost = run._engine.checkpoints.cost
+            for _ in step:
+                model(torch.ones(1)).backward()
+            optimizer.step()
+    assert cost.pause_s // 1000 == cost.save_s // 1000 == 1
+    assert describe_schedule(120, cost, 1, 500, 25, False).startswith("warning:")
 
 
 @given(st.sets(st.integers(1, 60), min_size=1), st.data(), st.integers(0, 3), st.sampled_from([0, 20]))

@@ -236,7 +236,8 @@ class StepSequence:
 
     def _commit_tracked(self, step: int, is_checkpoint: bool) -> None:
         """Tell the tracker that an update has ended. Whenever it examines its values, look at signal handlers too."""
-        is_examined = self._loop.tracker.commit(step, is_checkpoint)
+        with self._engine.checkpoints.writer.examining():
+            is_examined = self._loop.tracker.commit(step, is_checkpoint)
         if self._engine.sync.is_synchronous:  # otherwise the commit is the round
             self._loop.tracker.main.commit(step, is_thorough=is_examined)
         if is_examined:
