@@ -18,6 +18,7 @@ from outlast.core.parallel.shards import local
 
 SMALL_BYTES = 64 << 20
 """Nothing is delayed or discarded to save less host memory than this."""
+_OWN_PAGES_BYTES = 4 << 20
 
 
 class HostBuffer:
@@ -91,6 +92,17 @@ class HostBuffer:
 def allocate_buffer(num_bytes: int) -> memoryview:
     """Return new, uninitialized host memory."""
     return np.empty(num_bytes, np.uint8).data  # uses huge pages if available
+
+
+def temporary_like(t: Tensor) -> Tensor:
+    """Return an uninitialized tensor like a given one, which returns its host memory to the system when it is freed.
+
+    malloc would retain that memory, and a checkpoint's buffer can't reuse it if that is larger, or is pinned.
+    """
+    if type(t) is not Tensor or not t.is_cpu or t.nbytes < _OWN_PAGES_BYTES:
+        return t
+    pages = mmap.mmap(-1, t.untyped_storage().nbytes(), mmap.MAP_PRIVATE)
+    return torch.frombuffer(pages, dtype=t.dtype).as_strided(t.shape, t.stride())
 
 
 def shard_bytes(tensors: Mapping[str, Tensor]) -> int:

@@ -19,6 +19,7 @@ from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
+from outlast.core.checkpoint.piecewise_reader import PiecewiseReader
 from outlast.core.gradients.numerics.tensor_hash import byte_chunks, flat_bytes, host_bytes, state_inputs
 from outlast.core.parallel import Ranks
 from outlast.core.parallel.shards import full_tensor, local
@@ -215,7 +216,7 @@ class SavedCheckpoint:
         _check_layout({name: (tuple(t.shape), t.dtype) for name, t in state.items()}, stored, str(self.path))
         with torch.no_grad():
             if filled := {name: t for name, t in state.items() if t.numel()}:
-                load(filled, storage_reader=HuggingFaceStorageReader(str(self.path)), no_dist=True)
+                load(filled, storage_reader=PiecewiseReader(str(self.path)), no_dist=True)
 
     def load_model(self, model: nn.Module) -> None:
         """Load the checkpoint's weights into a model.

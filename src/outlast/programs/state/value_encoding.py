@@ -178,16 +178,25 @@ def _is_record(kind: type) -> bool:
 
 
 class Decoder:
-    """Rebuilds values from the JSON and the tensors of an `Encoder`."""
+    """Rebuilds values from the JSON and the tensors of an `Encoder`.
+
+    Attributes:
+        tensors: The large tensors that are yet to be decoded.
+        copies: Whether a large tensor is copied to its device. Otherwise the caller may only read it.
+    """
+
+    copies = True
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        self._tensors = iter(tensors)
+        self.tensors = deque(tensors)
 
     def decode(self, plain: Any) -> Any:
         """Return the value that some JSON stands for."""
         match plain:
+            case ["large tensor", _] if not self.copies:
+                return self.tensors.popleft()
             case ["large tensor", device]:
-                return next(self._tensors).to(decode_device(device), copy=True)
+                return self.tensors.popleft().to(decode_device(device), copy=True)
             case ["tensor", device, dtype_name, shape, text]:
                 t = tensor_from_bytes(base64.b64decode(text), dtype_named(dtype_name), shape)
                 return t.to(decode_device(device), copy=True)

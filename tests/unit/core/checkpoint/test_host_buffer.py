@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from outlast.core.checkpoint.host_buffer import HostBuffer
+from outlast.core.checkpoint.host_buffer import HostBuffer, temporary_like
 
 
 def address(memory: memoryview) -> int:
@@ -53,3 +53,11 @@ def test_a_gpus_buffer_is_pinned_until_it_is_freed(monkeypatch: pytest.MonkeyPat
         assert start % mmap.PAGESIZE == 0 and pinned == ({} if error else {start: size})
     del buffer
     assert not pinned
+
+
+def test_a_temporary_tensor_has_pages_of_its_own() -> None:
+    like = torch.empty(1024, 2048).t()
+    t = temporary_like(like)
+    assert (t.shape, t.stride(), t.dtype) == (like.shape, like.stride(), like.dtype)
+    assert t.data_ptr() % mmap.PAGESIZE == 0
+    assert torch.equal(t.copy_(like.fill_(2)), like)

@@ -8,11 +8,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torch import Tensor
-from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageWriter
+from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageReader, HuggingFaceStorageWriter
+from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
-from outlast.core.checkpoint import tensor_files
+from outlast.core.checkpoint import piecewise_reader, tensor_files
 from outlast.core.checkpoint.host_buffer import HostBuffer
+from outlast.core.checkpoint.piecewise_reader import PiecewiseReader
 from outlast.core.checkpoint.tensor_files import CheckpointTensors
 from outlast.core.parallel import Ranks
 
@@ -61,3 +63,22 @@ def test_files_match_those_of_pytorchs_writer(
     written = {path.name: described(path) for path in tensors.write(tmp_path / "written", Ranks())}
     assert len(written) == 2
     assert written == {path.name: described(path) for path in (tmp_path / "reference").iterdir()}
+
+
+@pytest.mark.parametrize("max_elements", [1, 4, 25])
+def test_tensors_are_read_in_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_elements: int) -> None:
+    state = {"cube": torch.randn(3, 5, 7), "row": torch.randn(1, 1, 33), "scalar": torch.tensor(2.0)}
+    save(state, storage_writer=HuggingFaceStorageWriter(str(tmp_path)), no_dist=True)
+    sizes = list[int]()
+    read_data = HuggingFaceStorageReader.read_data
+
+    def note_size(reader: HuggingFaceStorageReader, plan: Any, planner: Any) -> Any:
+        sizes.append(sum(item.lengths.numel() for item in plan.items))
+        return read_data(reader, plan, planner)
+
+    monkeypatch.setattr(HuggingFaceStorageReader, "read_data", note_size)
+    monkeypatch.setattr(piecewise_reader, "PIECE_ELEMENTS", max_elements)
+    loaded = {name: torch.zeros_like(t) for name, t in state.items()} | {"cube": torch.zeros(7, 5, 3).permute(2, 1, 0)}
+    load(loaded, storage_reader=PiecewiseReader(str(tmp_path)), no_dist=True)
+    assert all(torch.equal(loaded[name], t) for name, t in state.items())
+    assert max(sizes) <= max_elements and sum(sizes) == sum(t.numel() for t in state.values())

@@ -589,6 +589,8 @@ class RecordReader(_References):
             new = iter(items)
             fill(target, [next(new) if i < 0 else initial[i] for i in positions.tolist()])
         elif action == "fill":
+            # `fill` copies an array's numbers itself, and a further copy could exhaust the memory.
+            self._decoder.copies = entry.kind is not Kind.ARRAY or getattr(target.dtype, "hasobject", False)
             fill(target, self.decode(plain, dict(target) if entry.kind is Kind.DICT else target))
         elif _is_unrevealable(plain):
             raise UnsupportedValue  # the process's own value is of more use than a placeholder
@@ -628,6 +630,11 @@ class RecordReader(_References):
                 return present
             case ["keep"] | ["initial", _]:
                 raise UnsupportedValue
+            case ["large tensor", True] | ["array", ["large tensor", True]] if is_free and self._is_next(
+                present, plain
+            ):
+                self._decoder.tensors.popleft()
+                return present
             case [str(tag), *fields] if tag in DECODERS:
                 return DECODERS[tag](self, Place(present, is_new, is_free, created), *fields)
             case ["columns", head, encoded]:
@@ -642,6 +649,11 @@ class RecordReader(_References):
                 if isinstance(present, DTensor) and type(value) is Tensor:  # saved by an unsharded group
                     value = distribute_tensor(value, present.device_mesh, present.placements, src_data_rank=None)
                 return present if is_free and is_equal_array(present, value) else value
+
+    def _is_next(self, present: Any, plain: Sequence[Any]) -> bool:
+        """Return whether a value equals the next large tensor or array on the host, which then needn't be copied."""
+        stored = self._decoder.tensors[0]
+        return stored.is_cpu and is_equal_array(present, stored.numpy() if plain[0] == "array" else stored)
 
     def _secret(self, concealed: str, present: Any) -> str:
         """Return a concealed string. Without its secret, that is the process's own at its place, or the placeholder."""

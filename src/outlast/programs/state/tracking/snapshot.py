@@ -553,7 +553,18 @@ def is_equal_array(a: Any, b: Any) -> bool:
     if type(a) is not type(b) or type(a) not in (Tensor, np.ndarray) or (a.shape, a.dtype) != (b.shape, b.dtype):
         return False
     is_comparable = type(a) is np.ndarray or (a.device == b.device and a.layout is b.layout is torch.strided)
-    return is_comparable and bool(((a == b) | ((a != a) & (b != b))).all())
+    pairs = zip(_slices(a), _slices(b), strict=True)
+    return is_comparable and all(bool(((x == y) | ((x != x) & (y != y))).all()) for x, y in pairs)
+
+
+def _slices(array: Any) -> Iterator[Any]:
+    """Yield a dense tensor or array in slices of its first dimension, so that temporary copies stay small."""
+    if array.nbytes <= MAX_HASHED_BYTES:
+        yield array
+        return
+    num_rows = max(1, len(array) * MAX_HASHED_BYTES // array.nbytes)
+    for start in range(0, len(array), num_rows):
+        yield array[start : start + num_rows]
 
 
 def _starts_with(items: Collection[Any], first: Collection[Any]) -> bool:
@@ -662,11 +673,13 @@ def _all_elements(array: Any) -> Any:
     """Return a hash of a tensor or array, or the objects in it. A GPU's tensor is known by its version instead."""
     if isinstance(array, Tensor):
         if array.is_cpu:
-            return hash_batch(local(array))
+            return [*map(hash_batch, _slices(local(array).detach()))]
         return array.is_inference() or array._version
     if array.dtype.hasobject:
         return array.tolist()
-    return array.shape, xxhash.xxh3_64_intdigest(array.ravel("K").view(np.uint8))
+    # A slice of a dataset's columns is copied in order to be hashed.
+    slices = _slices(array.T if array.flags.f_contiguous else array)
+    return array.shape, [xxhash.xxh3_64_intdigest(each.ravel("K").view(np.uint8)) for each in slices]
 
 
 def _has_mutable_items(entry: Entry) -> bool:

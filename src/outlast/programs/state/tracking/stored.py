@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from outlast.core.checkpoint.host_buffer import temporary_like
 from outlast.core.checkpoint.serialization import flatten, unflatten
 from outlast.core.checkpoint.state_dict import StoredState
 from outlast.core.checkpoint.tensor_specs import Allocator, describe
@@ -82,7 +83,8 @@ class TrackedState:
             return cls()
         specs = stored.facts["plain"][KEY]["tensors"]
         allocator = Allocator(parameters)
-        stored.read_into(tensors := {spec["name"]: allocator.allocate(spec, torch.device("cpu")) for spec in specs})
+        tensors = {spec["name"]: temporary_like(allocator.allocate(spec, torch.device("cpu"))) for spec in specs}
+        stored.read_into(tensors)
         tensors |= {alias: tensors[spec["name"]] for spec in specs for alias in spec.get("aliases", ())}
         fields = json.loads(tensors[KEY].numpy().tobytes())
         version = stored.facts["plain"][KEY].get("version", 1)
