@@ -2,7 +2,7 @@
 
     python -m bench own_loop_state history [--size 50000]
     python -m bench own_loop_state language_model [--size 8192]
-    python -m bench own_loop_state model|array|tensor [--size 400]
+    python -m bench own_loop_state model|array|tensor|new_array|dataset [--size 400]
 
 Each prints one JSON line.
 
@@ -15,9 +15,10 @@ variable, and the tokens in an array that never changes. Each is larger than the
 whose size `checkpoint_ratio` compares a checkpoint's. On a GPU, `gpu_peak_ratio` compares the peak of a launch and its
 resume with the plain script's. To use the tests' simulated GPU, set `PYTHONPATH=$PWD/tests/support/simgpu/site`.
 
-The others have a state of `--size` MB: a model with AdamW, or a NumPy array or a tensor in which each step writes a
-row. The script is stopped after a checkpoint, and is resumed for two more. `first_launch` and `resume` are the growth
-of its process's peak resident memory after its imports, less the plain script's, relative to the state's size.
+The others have `--size` MB in a model with AdamW, or in a NumPy array or a tensor in which each step writes a row.
+The first step creates `new_array`, and `dataset` is a slice of an array's columns that never changes. The script is
+stopped after a checkpoint, and is resumed for two more. `first_launch` and `resume` are the growth of its process's
+peak resident memory after its imports, less the plain script's, relative to that size. `pause_s` is as above.
 """
 
 import argparse
@@ -66,10 +67,11 @@ elif kind == "model":
     model = nn.Sequential(*(nn.Linear(512, 512) for _ in range(size // 3)))
 else:
     model = nn.Linear(512, 1)
-if kind in ("array", "tensor"):
-    rows = np.ones((size * 256, 1024), np.float32) if kind == "array" else torch.ones(size * 256, 1024)
+rows = torch.ones(size * 256 if kind in ("array", "tensor", "dataset") else 0, 1024)
+if kind != "tensor":
+    rows = rows.numpy()[:, 1:] if kind == "dataset" else rows.numpy()
 optimizer = torch.optim.AdamW(model.to(device).parameters(), fused=device == "cpu")
-history = []
+history, losses = [], []
 
 for epoch in range(4):
     for step in range(5 * epoch + 1, 5 * epoch + 6):
@@ -80,9 +82,12 @@ for epoch in range(4):
         else:
             loss = model(torch.randn(1, 512)).square().mean()
         loss.backward()
+        losses.append(loss.item())
         optimizer.step()
         optimizer.zero_grad()
-        if kind in ("array", "tensor"):
+        if kind == "new_array" and step == 1:
+            rows = np.ones((size * 256, 1024), np.float32)
+        if kind in ("array", "tensor", "new_array"):
             rows[step] = loss.item()
         while kind == "history" and len(history) < size:
             history.append({"step": len(history), "loss": random.random(), "lr": 0.1, "accuracy": random.random()})
@@ -92,7 +97,7 @@ end_step(step + 1)
 started_at = time.thread_time()
 pickle.dumps(history)
 pickle_s = time.thread_time() - started_at
-state_bytes = 3 * sum(p.nbytes for p in model.parameters()) + (rows.nbytes if kind in ("array", "tensor") else 0)
+state_bytes = 3 * sum(p.nbytes for p in model.parameters()) + rows.nbytes
 report(state_bytes=state_bytes, pickle_s=pickle_s)
 """
 
@@ -103,20 +108,28 @@ def train(directory: Path, kind: str, size: int, is_plain: bool = False, stop_at
     (directory / "train.py").write_text(SCRIPT)
     command = [sys.executable, "-c", PLAIN] if is_plain else [*LAUNCH, f"--checkpoint.interval={INTERVAL}", "--"]
     with tempfile.NamedTemporaryFile("r") as figures:
-        run(str(directory), *command, kind, size, code=143 if stop_at else 0, STOP_AT=str(stop_at), FIGURES=figures.name)
+        run(
+            str(directory), *command, kind, size, code=143 if stop_at else 0, STOP_AT=str(stop_at), FIGURES=figures.name
+        )
         return [*map(json.loads, figures)]
+
+
+def pauses(launched: list[dict[str, Any]], plain: list[dict[str, Any]]) -> list[float]:
+    """Return the CPU seconds that each checkpoint but the last has added to its step."""
+
+    def seconds(reports: list[dict[str, Any]], step: int) -> float:
+        times = {each["step"]: each["cpu_s"] for each in reports[:-1]}
+        return times[step + 1] - times[step]
+
+    steps = [each["step"] for each in launched[:-3] if each["step"] % INTERVAL == 0]
+    return [seconds(launched, step) - seconds(plain, step) for step in steps]
 
 
 def measure_pause(scratch: Path, size: int) -> dict[str, float]:
     """Return the CPU seconds of a checkpoint's pause, and of pickling the history."""
-
-    def pauses(reports: list[dict[str, Any]]) -> list[float]:
-        times = {each["step"]: each["cpu_s"] for each in reports[:-1]}
-        return [times[step + 1] - times[step] for step in range(INTERVAL, max(times) - 1, INTERVAL)]
-
     plain = train(scratch / "plain", "history", size, is_plain=True)
     launched = train(scratch / "launched", "history", size)
-    added = [a - b for a, b in zip(pauses(launched), pauses(plain), strict=True)]
+    added = pauses(launched, plain)
     return {"pause_s": statistics.median(added), "first_pause_s": added[0], "pickle_s": plain[-1]["pickle_s"]}
 
 
@@ -133,6 +146,7 @@ def measure_sizes(scratch: Path, kind: str, size: int) -> dict[str, float]:
     figures = {"checkpoint_ratio": sum(file.stat().st_size for file in checkpoint.iterdir()) / state_bytes}
     resumed = train(scratch / "launched", kind, size)
     if kind != "language_model":
+        figures["pause_s"] = statistics.median(pauses(resumed, plain))
         for name, reports in (("first_launch", first), ("resume", resumed)):
             figures[name] = (peak(reports, "host_peak") - peak(plain, "host_peak")) / state_bytes
     if gpu_peak := peak(plain, "gpu_peak"):
@@ -142,7 +156,8 @@ def measure_sizes(scratch: Path, kind: str, size: int) -> dict[str, float]:
 
 def main() -> None:
     """Run the benchmark."""
-    sizes = {"history": 50_000, "language_model": 8192, "model": 400, "array": 400, "tensor": 400}
+    sizes = {"history": 50_000, "language_model": 8192}
+    sizes |= dict.fromkeys(("model", "array", "tensor", "new_array", "dataset"), 400)
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("kind", choices=sizes)
     parser.add_argument("--size", type=int)
