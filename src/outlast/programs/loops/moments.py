@@ -8,6 +8,7 @@ A long pass can do without them too if it is a single step, as in transformers' 
 microbatches. A checkpoint then waits for the end of that pass, which a restarted script needn't repeat.
 """
 
+import itertools
 import math
 import time
 from collections.abc import Collection, Mapping
@@ -78,6 +79,9 @@ class Moments:
     def __init__(self, tracker: StateTracker, rngs: Mapping[int, Mapping[str, Any]]) -> None:
         self._tracker = tracker
         self.rngs = dict(rngs)
+        # A checkpoint between two passes also holds the moments of an earlier pass, whose numbers are taken too.
+        stored = map(int, tracker.loaded.epoch_starts if tracker.loaded else ())
+        self._numbers = itertools.count(max([*rngs, *stored], default=_BEFORE_TRAINING - 1) + 1)
         self._lengths = dict[int, PassLengths]()
         self._stepped_at = -math.inf
         """When the last step has ended, unless a pass has begun since."""
@@ -113,7 +117,7 @@ class Moments:
 
     def record(self, kept: Collection[int]) -> int:
         """Record a moment, and return its number. Forget all earlier ones but some."""
-        number = max(self.rngs, default=_BEFORE_TRAINING - 1) + 1
+        number = next(self._numbers)
         self.rngs = {each: self.rngs[each] for each in kept} | {number: read_rngs()}
         if number != _BEFORE_TRAINING:
             self._tracker.begin_epoch(number, kept)

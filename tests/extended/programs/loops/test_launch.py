@@ -47,6 +47,20 @@ def update(x):
     accelerator.backward(model(x).square().mean())
     optimizer.step(), scheduler.step(), optimizer.zero_grad()
 """
+LONG_STEPS = """
+from outlast.programs.loops import moments
+sys.now = 0.0
+moments.time = type("Clock", (), {"monotonic": lambda: sys.now})
+for step, x in enumerate(loader, 1):
+    for part in range(2):
+        sys.now += 10
+        update(x) if part else model(x).mean().backward()
+        fault(step == 3, number=signal.SIGTERM)
+    sys.now += 10 * torch.distributed.get_rank()
+    torch.distributed.barrier()
+finish(model)
+torch.distributed.destroy_process_group()
+"""
 PORT = """
 import outlast
 with outlast.run("run", model, optimizer, steps=5) as run:
@@ -71,6 +85,16 @@ def test_ranks_and_libraries_have_their_plain_bits(
     assert code == EXIT_OK and "verified the resume" in out and "warning:" not in out, out
     torchrun = ("-m", "torch.distributed.run", f"--nproc-per-node={ranks}", f"--master-port={free_port()}")
     assert result(tmp_path) == plain_result(tmp_path, *(torchrun if ranks > 1 else ()))
+
+
+def test_ranks_stop_after_a_long_step_although_only_one_has_moments(tmp_path: Path) -> None:
+    write(tmp_path, DDP + LONG_STEPS)
+    code, out = launch(tmp_path, "--data-parallel=2")
+    assert code == EXIT_STOPPED and "stopped: step 3 " in out, out
+    code, out = launch(tmp_path, "--data-parallel=2")
+    assert code == EXIT_OK and "verified the resume" in out and "warning:" not in out, out
+    torchrun = ("-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}")
+    assert result(tmp_path) == plain_result(tmp_path, *torchrun)
 
 
 def test_ranks_without_a_process_group_are_rejected(tmp_path: Path) -> None:

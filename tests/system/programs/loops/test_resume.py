@@ -258,8 +258,9 @@ StateTracker.begin_epoch = lambda *args: print("recording a moment") or begin_ep
 
 for epoch in range(4):
     batches = iter(loader)
+    shifts = iter(range(10 * epoch, 100))
     for step in range(3):
-        parts = [next(batches) * random.random() for _ in range(2)]
+        parts = [next(batches) * random.random() + next(shifts) for _ in range(2)]
         for index, x in enumerate(parts):
             sys.now += 10
             update(x) if index == 1 else model(x).mean().backward()
@@ -298,6 +299,15 @@ def test_a_checkpoint_by_time_follows_a_long_pass_without_moments(tmp_path: Path
     assert checkpoint and checkpoint.step == 6
     outcome = script.run(100)
     assert outcome.result == script.expected and "verified the resume: the steps up to 8" in outcome.output
+
+
+def test_a_resume_between_passes_does_not_take_earlier_moments_for_its_own(tmp_path: Path) -> None:
+    """The first checkpoint also holds the first step's moments, which don't lead to its position."""
+    script = Script(tmp_path, f"AFTER_STEP_S = 0\n{LONG_STEPS}")
+    assert script.run(100, fault_after=3, stops=True).code == EXIT_STOPPED
+    assert script.run(4, fault_after=4).code == KILLED
+    outcome = script.run(100)
+    assert outcome.result == script.expected, outcome.output
 
 
 def test_events_have_the_sum_of_the_losses_and_a_traceback_has_the_scripts_line(tmp_path: Path) -> None:
