@@ -162,6 +162,8 @@ class ScriptTraining:
         stack.enter_context(self._structure.watch())
         stack.callback(self._tracker.close)
         self._tracker.begin()
+        # No other group needs the main process's values. Watching them would keep a resume's values alive for good.
+        self._tracker.main.close()
         self._tracker.program.omits_dead_variables = True
         side_effects = SideEffects(self._tracker)
         side_effects.watch_signals()

@@ -310,6 +310,17 @@ def test_a_resume_between_passes_does_not_take_earlier_moments_for_its_own(tmp_p
     assert outcome.result == script.expected, outcome.output
 
 
+def test_a_resumed_process_frees_the_values_that_it_replaces(tmp_path: Path) -> None:
+    """If the first epoch's iterator stayed alive, the second checkpoint would give its position to a later one."""
+    loop = (
+        "for epoch in range(4):\n    batches = iter(loader)\n    for step in range(5):\n        update(next(batches))"
+    )
+    script = Script(tmp_path, f"{SETUP}\n{loop}\nfinish(model)")
+    assert script.run(3, fault_after=4).code == script.run(7, fault_after=5).code == KILLED
+    outcome = script.run(100)
+    assert outcome.result == script.expected, outcome.output
+
+
 def test_events_have_the_sum_of_the_losses_and_a_traceback_has_the_scripts_line(tmp_path: Path) -> None:
     text = f"""{SETUP}
 for step in range(3):
