@@ -31,7 +31,7 @@ resources:
 envs:
   STORE: null
   ARGS: "" # The script's arguments. They are split at spaces, so write any that needs quotes into `run`.
-  OPTIONS: "" # Further options of `outlast launch`.
+  OPTIONS: "" # Further options of `outlast launch`, such as `--allow-change NAME` for an argument that always differs.
   PROVIDER: aws # The provider in `infra`, whose preemption notice the launcher polls: aws, gcp or azure.
   PYTHON_VERSION: 3.14.8
 secrets: # Pass each with --secret, and likewise any that your script needs, such as HF_TOKEN.

@@ -13,6 +13,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
+# If an argument of the script differs at every launch, as one with the job's id does, pass --allow-change NAME.
 outlast launch "$@" &
 launcher=$!
 trap 'cancelled=1; kill $launcher' TERM # after a preemption, Slurm requeues the task itself

@@ -308,7 +308,7 @@ def test_a_disk_that_fills_up_and_is_freed(tmp_path: Path) -> None:
             and "resuming from the checkpoint" not in output
         )
         ballast.unlink()
-        Launch(disk / "other", 2, out=tmp_path).end_in_order()
+        Launch(disk / "other", 2, out=tmp_path, training__min_unit_ms=60).end_in_order()
         # The groups lost their last events at different points, so the audit may find a step without its microbatches.
         assert checkpoint_files.done_marker(disk / "other")["digest"] == run.reference().final_digest
         end_all()

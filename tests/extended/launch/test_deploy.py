@@ -342,7 +342,7 @@ def test_containers_behind_nat_train_together_and_resume_on_their_disks(project:
 
         def start(number: int, microbatch_ms: int) -> Shell:
             arguments = f"--steps={STEPS} --microbatches=2 --min-microbatch-ms={microbatch_ms}"
-            launch = line.replace("/workspace/mine", str(disks / str(number)))
+            launch = line.replace("/workspace/mine", str(disks / str(number))) + " --allow-change min-microbatch-ms"
             if number == 0:
                 first_process = f"bash -c 'env -i PATH={path} {launch} -- {arguments} & wait'"
             else:

@@ -15,7 +15,7 @@ from transformers import Trainer, TrainingArguments
 class Model(torch.nn.Linear):
     calls = iter(range(1000))
     def forward(self, x):
-        return {"loss": super().forward(x).square().mean() * (1 + next(self.calls) * ("impure" in sys.argv))}
+        return {"loss": super().forward(x).square().mean() * (1 + ("impure" in sys.argv and next(self.calls)))}
 
 is_edited = "edited" in sys.argv
 torch.manual_seed(is_edited)

@@ -147,7 +147,7 @@ def test_group_that_misses_the_end_of_a_training_joins_a_later_one(tmp_path: Pat
 def test_new_host_passes_through_finished_trainings_and_rejects_a_changed_one(tmp_path: Path) -> None:
     flags = ("--groups=1", f"--checkpoint.store={tmp_path / 'store'}", "--", "--stop")
     launch(tmp_path / "first", LOOP, *flags, code=EXIT_STOPPED)
-    assert "0.2" in launch(tmp_path / "changed", LOOP, *flags, "--changed", code=EXIT_REFUSED)
+    assert "0.2" in launch(tmp_path / "changed", LOOP, "--allow-change=changed", *flags, "--changed", code=EXIT_REFUSED)
     shutil.copytree(tmp_path / "first", host := tmp_path / "second", ignore=shutil.ignore_patterns("run"))
     launch(host, LOOP, *flags)
     torch.testing.assert_close(weights(host), plain_loop())

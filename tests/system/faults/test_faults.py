@@ -74,7 +74,7 @@ def test_a_kill_a_pause_a_lost_lighthouse_and_a_stop_change_no_bit(
     stopped_at, stopped_step = time.time(), run.step()
     assert newest_step(run.run_dir) == stopped_step, "no step was lost"
 
-    resumed = launch(run.run_dir, 1, training__steps=STEPS, **mode)
+    resumed = launch(run.run_dir, 1, training__steps=STEPS, training__min_unit_ms=20, **mode)
     resumed.same_bits(training__steps=STEPS)
     assert min(e["step"] for e in resumed.events("commit") if e["t"] > stopped_at) == stopped_step + 1
 

@@ -13,6 +13,7 @@ from outlast.core.gradients.numerics.host_description import gpu_differences
 from outlast.core.launcher import Launcher
 from outlast.core.migrations.upgrade_notice import upgrade_notice
 from outlast.core.run_dir import checkpoint_files, rollback
+from outlast.core.run_dir.job_description import JOB, Job, is_job_entry
 from outlast.core.run_dir.run_identity import (
     BATCH_SIZE_ENTRIES,
     NUMERICS_KEY,
@@ -20,6 +21,7 @@ from outlast.core.run_dir.run_identity import (
     describe_differences,
     differences,
     display_name,
+    is_allowed,
     numerics_version,
 )
 from outlast.errors import UserError
@@ -42,6 +44,7 @@ class ResumeRequest:
         log: Prints a console line.
         keeps_position: Whether the position in the data is saved by itself, so that a script's batch may change.
         gpu: This host's GPU, as from `describe_gpu`.
+        job: The job of a user's program.
     """
 
     config: Settings
@@ -52,6 +55,7 @@ class ResumeRequest:
     log: Callable[[str], None]
     keeps_position: bool = False
     gpu: Mapping[str, str] = field(default_factory=dict)
+    job: Job | None = None
 
     @property
     def _run_dir(self) -> Path:
@@ -63,6 +67,11 @@ class ResumeRequest:
         Log a notice if the checkpoint comes from an older version of outlast whose results may differ.
         """
         changed = self._check(metadata, where)
+        # What the checkpoint's own launch had declared may differ each time. As a change, it would suspend each check.
+        declared = metadata.get(JOB, {}).get("allow_change", ())
+        changed = {
+            key: values for key, values in changed.items() if not (is_job_entry(key) and is_allowed(key, declared))
+        }
         step = metadata["step"]
         is_finished = step >= self.config.total_steps
         if not is_finished and numerics_version(metadata["trajectory"]) < numerics_version(self.fingerprint):
@@ -80,6 +89,9 @@ class ResumeRequest:
         is_rollback_ignored = 0 <= self.config.checkpoint.load_step < metadata["step"] and not self._load_step_key()
         gpus = gpu_differences([metadata.get("gpu"), self.gpu])
         step = metadata["step"] if self.config.checkpoint.load_step < 0 else 0
+        job_changes = self.job.differences(metadata) if self.job else {}
+        if job_changes and self.config.checkpoint.store:  # another directory would download the same run
+            elsewhere = "checkpoint.store"
         try:
             changed = checkpoint_files.check_changes(
                 metadata["trajectory"],
@@ -91,6 +103,7 @@ class ResumeRequest:
                 gpus,
                 step,
                 self.launcher.has_started_program,
+                job_changes,
             )
         except UserError:
             if is_rollback_ignored:

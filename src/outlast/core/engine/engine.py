@@ -55,6 +55,7 @@ from outlast.core.parallel import Ranks
 from outlast.core.parallel.determinism import ALL_KERNELS_ALLOWED, watch_warnings
 from outlast.core.parallel.devices import warn_if_gpu_is_unseen
 from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.job_description import JOB, Job
 from outlast.errors import UserError
 from outlast.utils.messages.log import logger, split_label
 from outlast.utils.messages.replay_progress import announcing_replays
@@ -114,6 +115,7 @@ class Engine:
         self.digests: dict[int, str] = {}
         self.plan: StepPlan | None = None
         self._recorded_fingerprint: dict[str, Any] | None = None
+        self._job_description: dict[str, Any] | None = None
         self.is_replay = self._must_heal = False
         self._led_since: int | None = None
         """`leadership.num_interruptions` when this group last fetched the program's files."""
@@ -159,8 +161,8 @@ class Engine:
 
     # Start -----------------------------------------------------------------------------------------
 
-    def resume(self) -> SavedCheckpoint | None:
-        """Load the newest complete checkpoint and return it, if there is one."""
+    def resume(self, job: Job | None = None) -> SavedCheckpoint | None:
+        """Load the newest complete checkpoint and return it, if there is one. It must belong to the given job."""
         spec = self.workload.spec
         gpu = describe_gpu(self.ranks.device)
         request = ResumeRequest(
@@ -172,8 +174,12 @@ class Engine:
             self.log,
             spec.keeps_position,
             gpu,
+            job,
         )
         saved = self.checkpoints.resume(request, self._load, self.stop, self.coordinator.has_live_peers)
+        self._job_description = saved.meta.get(JOB) if saved else None
+        if job:
+            self._job_description = job.to_json(self._job_description, self.config.checkpoint.allow_change)
         if saved and not self.is_replay:
             is_replicated = self.config.fault_tolerance.enable
             self.checkpoints.suspects.on_resume(saved.meta, self.checkpoints.loader.rollbacks, is_replicated)
@@ -261,7 +267,7 @@ class Engine:
             has_files = files.on_start(self.config, self.ranks, self.step, self.step >= self.total_steps, is_cancelled)
         if outputs := self.launcher.outputs:
             outputs.note_start(self.config, self.ranks.rank, self.step)
-            self.ranks.wait_first(lambda: outputs.on_start(self.config, self.step, is_cancelled, has_files))
+            self.ranks.wait_first(lambda: outputs.on_start(self.step, is_cancelled, has_files))
 
     # Steps -----------------------------------------------------------------------------------------
 
@@ -605,6 +611,8 @@ class Engine:
             tensors, metadata = mesh_state.pack(tensors, metadata, self.ranks)
         if gpu := describe_gpu(self.ranks.device):
             metadata = {**metadata, "gpu": gpu}
+        if self._job_description:
+            metadata = {**metadata, JOB: self._job_description}
         return tensors, {"step": self.step, "trajectory": self.fingerprint(), **metadata}
 
     def metadata(self) -> dict[str, Any]:

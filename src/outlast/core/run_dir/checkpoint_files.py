@@ -21,6 +21,7 @@ from outlast.config.settings import CheckpointSettings
 from outlast.config.sources.script_options import allow_change_option
 from outlast.core.events import rollback_log
 from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
+from outlast.core.run_dir.job_description import Changes, is_job_entry, without_causes_of
 from outlast.core.run_dir.run_identity import (
     HARDWARE_ENTRIES,
     INITIAL_STATE,
@@ -324,6 +325,7 @@ def check_changes(
     gpu_difference: str = "",
     step: int = 0,
     is_launched: bool = False,
+    job_changes: Changes | None = None,
 ) -> dict[str, list[Any]]:
     """Check that a resumed run changes only allowed settings, and return the changes as key -> [old, new].
 
@@ -337,11 +339,13 @@ def check_changes(
         gpu_difference: How the GPU that wrote the checkpoint differs from this host's, or "".
         step: The step from which the run would resume, or 0 if that is unknown.
         is_launched: Whether a launcher has started the script, and so takes its options.
+        job_changes: The differences between the stored job and this one, which need permission likewise.
 
     Raises:
         UserError: A key that is not in `allowed` differs.
     """
     out = differences(stored, current)
+    out |= without_causes_of(out, job_changes or {})
     if numerics_version(stored) > numerics_version(current) and (not out or NUMERICS_KEY in allowed):
         out[NUMERICS_KEY] = [stored[NUMERICS_KEY], current.get(NUMERICS_KEY)]
     if SEMI_SYNC_METHOD in out and not current.get(SEMI_SYNC_METHOD):
@@ -375,6 +379,10 @@ def check_changes(
             purpose = "to resume with the change"
             if step and step == current.get("steps", current.get("training.steps")):
                 purpose = "the run is finished, so nothing is left to train; to accept the change anyway"
+            elif any(map(is_job_entry, rejected)):
+                purpose = "to keep that run's weights anyway"
+            if any(map(is_job_entry, rejected)):
+                purpose += " (what differs at every launch can be declared so from the first)"
             remedy += f"; {purpose}{_risk_of(out, has_other_weights_and_steps)}: {change}"
         if {*rejected} <= {*HARDWARE_ENTRIES}:
             remedy += f"; on another type of GPU or CPU: outlast launch --{MIXED_HARDWARE}"

@@ -15,8 +15,7 @@ These are the main files of a store. `core/run_dir/own_files.py` has the complet
     rolled-back/       the checkpoints and outputs that `checkpoint.load_step` has superseded
     run.json           the fingerprint of the run that owns the store
     run_id             a random id that tells the run from others with the same settings
-    arguments.json     hashes of the script's arguments
-    sources.json       hashes of its source files
+    sources.json       hashes of the script's source files
     startup/           copies of the run directory's files that decide how a process starts (`startup_files.py`), which
                        are uploaded before any checkpoint that needs them
     next_losses.json   a copy of the run directory's file, so that a new host can verify its resume
@@ -28,5 +27,5 @@ These are the main files of a store. `core/run_dir/own_files.py` has the complet
     failures/          the end of each log, after a failed launch
     trainings/N/       the files of the program's Nth training, from the second on
 
-Without a store, `arguments.json`, `sources.json`, `stop.json` and `restarts/` are in the run directory.
+Without a store, `sources.json`, `stop.json` and `restarts/` are in the run directory.
 """

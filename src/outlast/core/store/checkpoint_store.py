@@ -21,6 +21,7 @@ from outlast.core.events.rollback_log import Rollback
 from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.core.run_dir import checkpoint_files, incomplete
 from outlast.core.run_dir.checkpoint_files import MANIFEST
+from outlast.core.run_dir.job_description import JOB
 from outlast.core.run_dir.rollback import archive_of
 from outlast.core.run_dir.run_identity import Metadata
 from outlast.core.store.client.remote_fs import RemoteFS
@@ -40,6 +41,7 @@ _SUMMARY_KEYS = (
     "retained",
     "losses",
     "gpu",
+    JOB,
     checkpoint_files.INTERIM,
     incomplete.LOST,
     incomplete.STEP_S,

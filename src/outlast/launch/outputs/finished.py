@@ -4,7 +4,6 @@ The mark outlasts the run's checkpoints, which a user may delete.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 
 from outlast.config.context.rank_plan import RankPlan
 from outlast.core.events.rollback_log import Rollback
@@ -13,7 +12,7 @@ from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.launch.outputs.index import OutputIndex, pending_rollbacks
 from outlast.launch.outputs.names import FINISHED
 from outlast.launch.outputs.records import Sources
-from outlast.programs.records.script_arguments import changed_arguments, differing_arguments
+from outlast.programs.records.script_arguments import has_same_arguments
 from outlast.programs.records.script_sources import edited_sources, read_sources, relative_source_hashes
 
 
@@ -45,9 +44,8 @@ def finishing_launches(store: str) -> list[Sources]:
     """
     if published := OutputIndex.read(store).published:
         return published
-    with suppress(FileNotFoundError, ValueError, TypeError):
-        return [Sources(read_sources(store))]
-    return []
+    trained = read_sources(store).trained
+    return [Sources(trained)] if trained else []
 
 
 def differs_from_results(hashes: Mapping[str, str], launches: Sequence[Sources]) -> bool:
@@ -72,6 +70,6 @@ def repeats_stored_command(plan: RankPlan) -> bool:
     if is_edited(relative_source_hashes(), launches):
         return False
     if commands := [each for each in launches if each.arguments]:
-        alike = (each for each in commands if not differing_arguments(args, each.arguments))
+        alike = (each for each in commands if has_same_arguments(args, each.arguments))
         return any(allowed <= {*each.allow_change} for each in alike)
-    return not (allowed or changed_arguments(store, args, is_new=False, replaces=False))
+    return not allowed  # without which other arguments are rejected

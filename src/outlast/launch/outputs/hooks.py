@@ -34,7 +34,7 @@ from outlast.launch.outputs.saved_models import SavedModels
 from outlast.launch.outputs.selection import LocalFile
 from outlast.launch.outputs.takeover import take_over
 from outlast.launch.outputs.transfer import FileUploader
-from outlast.programs.records.script_arguments import describe_arguments, warn_of_other_arguments
+from outlast.programs.records.script_arguments import describe_arguments
 from outlast.programs.records.script_sources import relative_source_hashes
 from outlast.utils.background import run_briefly, run_cancellable, run_with_timeout
 from outlast.utils.files.file_lock import file_lock
@@ -96,8 +96,8 @@ def note_sources() -> None:
         note(_sources)
 
 
-def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool], has_files: bool = False) -> None:
-    """Bring this host's files to the step at which a group has been accepted, and compare the script's arguments.
+def on_start(step: int, is_cancelled: Callable[[], bool], has_files: bool = False) -> None:
+    """Bring this host's files to the step at which a group has been accepted.
 
     `has_files` says that a manifest has done the former; see `restarts`.
     """
@@ -116,8 +116,6 @@ def on_start(config: Settings, step: int, is_cancelled: Callable[[], bool], has_
             _download_or_warn(partial(_restore_outputs, journal, step, is_cancelled), is_cancelled)
         if not has_files and launch_context.plan.has_single_launcher:
             _take_over(step, is_cancelled)
-    if config.checkpoint.store and (program := launch_context.plan.program):
-        warn_of_other_arguments(config.checkpoint.store, program.args, step, bool(config.checkpoint.allow_change))
 
 
 def _restore_outputs(journal: Journal, step: int, is_cancelled: Callable[[], bool]) -> None:

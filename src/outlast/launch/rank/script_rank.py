@@ -179,6 +179,7 @@ def _run_to_end(program: Program, after_training: AfterTraining, grace_s: float)
         if not e.code and (files := rank_files()):
             files.on_script_end()
         if not after_training.is_chosen and not e.code:
+            after_training.on_success()
             after_training.finish()
         if not after_training.is_chosen or e.code == EXIT_STOPPED:
             raise
@@ -195,6 +196,8 @@ def _run_to_end(program: Program, after_training: AfterTraining, grace_s: float)
         code = EXIT_FAILED_AFTER_TRAINING
     if files := rank_files():
         files.on_script_end()
+    if code == EXIT_OK:
+        after_training.on_success()
     if after_training.is_chosen:
         shut_down(code, grace_s)  # first, so that another group takes over if this one dies while a thread saves
     after_training.finish()

@@ -17,7 +17,7 @@ from outlast.programs.state.tracking.objects import Kind, Scope, attributes
 from outlast.programs.state.tracking.program import reachable_entries
 
 
-class _SearchScope(Scope):
+class SearchScope(Scope):
     """Also looks into the objects of libraries that the tracker leaves alone, such as Accelerate's wrappers."""
 
     def kind_in_library(self, value: Any) -> Kind:
@@ -31,7 +31,7 @@ def find_objects(packages: Collection[str]) -> tuple[nn.Module, list[Any]]:
     Args:
         packages: The installed packages whose frames count as the script's.
     """
-    scope = _SearchScope(packages=packages)
+    scope = SearchScope(packages=packages)
     entries = reachable_entries(scope)
 
     def instances(kind: type) -> dict[str, Any]:

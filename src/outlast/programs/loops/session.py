@@ -1,7 +1,9 @@
 """Opens and closes the engine of one training of a script: its settings, its event log, its signals and its end."""
 
 import time
+from collections.abc import Collection
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, cast
 
 from outlast.config.context.launch_context import launch_context, training_suffix
@@ -13,12 +15,12 @@ from outlast.core.events import SCRIPT_TRAINER
 from outlast.core.gradients.interface import Accumulator, Totals
 from outlast.core.lifecycle.outcome import outcome_of
 from outlast.core.parallel import Ranks
-from outlast.core.run_dir import checkpoint_files
 from outlast.errors import EXIT_OK, EXIT_STOPPED, UserError
 from outlast.programs.api.run import open_events
 from outlast.programs.api.run_settings import RunSettings
 from outlast.programs.engine_setup import describe_launcher
-from outlast.programs.records.script_sources import report_sources
+from outlast.programs.job_setup import check_code, describe_job
+from outlast.programs.loops.datasets import describe_datasets
 from outlast.utils.processes.signals import install_graceful_stop
 
 
@@ -70,8 +72,10 @@ class Session:
         self.until_closed = ExitStack()
         self.until_closed.callback(install_graceful_stop(self.engine.stop))
 
-    def start(self, state: TrainState, num_parameters: int) -> None:
+    def start(self, state: TrainState, num_parameters: int, packages: Collection[str]) -> None:
         """Give a state the newest checkpoint, if there is one, and get the files that the script had written by then.
+
+        `packages` are the installed packages that count as part of the script.
 
         Raises:
             UserError: The checkpoint doesn't fit, or there is no space for one.
@@ -81,13 +85,10 @@ class Session:
         for line in self._settings.warnings:
             engine.log(line)
         total_steps = engine.total_steps  # loading the last checkpoint shortens it
-        engine.resume()
+        engine.resume(describe_job(engine, partial(describe_datasets, packages)))
         engine.check_disk_space(engine.tensors())
+        check_code(engine)
         engine.emit_start(SCRIPT_TRAINER, 1, num_parameters, total_steps)
-        is_finished = engine.step == engine.total_steps
-        marker = checkpoint_files.done_marker(engine.run_dir) or {}
-        if engine.ranks.rank == 0 and not launch_context.plan.is_during_launch(marker.get("time_s", 0)):
-            report_sources(engine.config.checkpoint.store or str(engine.run_dir), engine.step, is_finished)
 
     def store_last_step(self, uploads: bool = True) -> None:
         """Write a checkpoint of the last step, wait for its upload unless told not to, and mark a finished run."""

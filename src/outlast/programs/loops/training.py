@@ -121,7 +121,8 @@ class ScriptTraining:
             UserError: The script doesn't fit that checkpoint.
         """
         engine = self._engine
-        self._session.start(self._state, sum(p.numel() for p in self._objects.trained_parameters().values()))
+        num_parameters = sum(p.numel() for p in self._objects.trained_parameters().values())
+        self._session.start(self._state, num_parameters, self._tracker.program.scope.packages)
         self._observe_script()
         loaded = self._state.loaded
         program = self._tracker.program

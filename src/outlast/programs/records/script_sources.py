@@ -1,13 +1,24 @@
 """Comparison of a script's code with the code that has finished its run. Imports no torch.
 
-STORE/sources.json    or in the run directory, without a store: each source file's name -> a hash of its contents
+    STORE/sources.json    or in the run directory, without a store: a `StoredSources`
+
+Code may be edited until the script has exited with 0, so that an error can be fixed even if it comes after training.
+From then on, edited code that has nothing to train would pass off the earlier code's weights as its own.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from outlast.config import is_folder
+from outlast.config.context import remedies
+from outlast.config.context.launch_context import launch_context
+from outlast.core.run_dir.run_identity import CODE
+from outlast.errors import UserError
 from outlast.programs.records.program_record import source_hashes
 from outlast.utils.background import run_briefly
 from outlast.utils.files import bounded_json
@@ -19,9 +30,25 @@ from outlast.utils.user_program import running_program
 NAME = "sources.json"
 TIMEOUT_S = 5.0
 
+_opened = dict[str, dict[str, str]]()
+"""The address of each run that this process has opened -> the hashes of its code at that time."""
 
-def report_sources(address: str, step: int, is_finished: bool) -> None:
-    """Store the hashes of the code that is about to train, or say that a run is finished and what has changed since.
+
+@dataclass(frozen=True)
+class StoredSources:
+    """The code of a run, as results of `relative_source_hashes`.
+
+    Attributes:
+        trained: The code that has last begun to train.
+        exited: The code that has last exited with 0 since then, if any has.
+    """
+
+    trained: Mapping[str, str] = field(default_factory=dict)
+    exited: Mapping[str, str] = field(default_factory=dict)
+
+
+def check_sources(address: str, step: int, is_finished: bool, is_restart: bool, allow_change: Collection[str]) -> None:
+    """Store the hashes of the code that is about to train, or compare them with those of a finished run.
 
     The lines speak of this run alone, because the script may go on to another training.
 
@@ -29,24 +56,52 @@ def report_sources(address: str, step: int, is_finished: bool) -> None:
         address: The store, or else the run directory.
         step: The step at which this process has resumed.
         is_finished: Whether that is the run's last.
+        is_restart: Whether the run has finished during this launch.
+        allow_change: The launch's setting of that name.
+
+    Raises:
+        UserError: The code has been edited since the script exited with 0.
     """
-    hashes = relative_source_hashes()
+    _opened[address] = hashes = relative_source_hashes()
     if not is_finished:
-        run_briefly(lambda: _write(address, json.dumps(hashes, indent=1) + "\n"), TIMEOUT_S)
+        run_briefly(lambda: _write(address, StoredSources(trained=hashes)), TIMEOUT_S)
         return
-    stored = run_briefly(lambda: read_sources(address), TIMEOUT_S) or {}
-    comparable = hashes.keys() & stored.keys()
-    if edited := edited_sources(hashes, stored):
-        message = (
-            f"warning: the code in {', '.join(edited)} has changed since the run in {address} finished at step {step}, "
-            "so that run isn't trained again and keeps the earlier code's weights; to train again, give the job "
-            "another store or run directory"
-        )
-        logger.warning(StartupNotice("edited_since_finished", message))
-    else:
-        sources = "the script is unchanged" if comparable else "it isn't known whether the script has changed"
+    if is_restart:
+        return
+    stored = run_briefly(lambda: read_sources(address)) or StoredSources()
+    earlier = stored.exited or stored.trained
+    edited = ", ".join(edited_sources(hashes, earlier))
+    if not edited:
+        is_known = hashes.keys() & earlier.keys()
+        sources = "the script is unchanged" if is_known else "it isn't known whether the script has changed"
         message = f"notice: the run in {address} is already finished at step {step} and isn't trained again; {sources}"
         logger.info(StartupNotice("already_finished", message))
+        return
+    change = f"the code in {edited} has changed since the run in {address} finished at step {step}"
+    if stored.exited and CODE not in allow_change:
+        raise UserError(
+            f"{change}, and nothing is left to train: to train the new code, use another store or run directory; "
+            f"to keep that run's weights, and run only the code after training again: {remedies.allow_change([CODE])}"
+        )
+    message = (
+        f"{change}, so that run isn't trained again and keeps the earlier code's weights; to train again, give the "
+        "job another store or run directory"
+    )
+    # Under plain `python`, outlast doesn't see the exit code, and so can't tell a repair from another job.
+    if launch_context.decides_exit_code or CODE in allow_change:
+        logger.info(StartupNotice("edited_since_finished", f"notice: {message}"))
+    else:
+        logger.warning(StartupNotice("edited_since_finished", f"warning: {message}"))
+
+
+def record_exit() -> None:
+    """Note in each run that this process has opened that its script is about to exit with 0."""
+
+    def record(address: str) -> None:
+        _write(address, replace(read_sources(address), exited=_opened[address]))
+
+    for address in _opened:
+        run_briefly(partial(record, address))
 
 
 def relative_source_hashes() -> dict[str, str]:
@@ -60,7 +115,8 @@ def edited_sources(hashes: Mapping[str, str], earlier: Mapping[str, str]) -> lis
     return sorted(name for name in hashes.keys() & earlier.keys() if hashes[name] != earlier[name])
 
 
-def _write(address: str, text: str) -> None:
+def _write(address: str, sources: StoredSources) -> None:
+    text = json.dumps(asdict(sources), indent=1) + "\n"
     if is_folder(address) and Path(address).is_dir():
         write_atomic(Path(address, NAME), text)
         return
@@ -69,10 +125,19 @@ def _write(address: str, text: str) -> None:
     RemoteFS(address).publish(NAME, text.encode())
 
 
-def read_sources(address: str) -> Mapping[str, str]:
-    """Return the hashes of the code that has trained a run. The driver's errors propagate."""
+def read_sources(address: str) -> StoredSources:
+    """Return the record of a run's code, which is empty if there is none. The driver's errors propagate."""
+    with suppress(FileNotFoundError, ValueError, TypeError):
+        stored = dict(_read(address))
+        if not isinstance(stored.get("trained"), dict):  # releases up to 0.7.0 stored only those hashes
+            return StoredSources(trained=stored)
+        return StoredSources(stored["trained"], dict(stored.get("exited", {})))
+    return StoredSources()
+
+
+def _read(address: str) -> Any:
     if is_folder(address) and Path(address).is_dir():
-        return dict(bounded_json.load(Path(address, NAME)))
+        return bounded_json.load(Path(address, NAME))
     from outlast.core.store.client.remote_fs import RemoteFS
 
-    return dict(bounded_json.loads(RemoteFS(address).read(NAME, bounded_json.MAX_BYTES)))
+    return bounded_json.loads(RemoteFS(address).read(NAME, bounded_json.MAX_BYTES))

@@ -34,7 +34,6 @@ NoticeCode = Literal[
     "no_triton",
     "not_reproducible",
     "omitted_settings",
-    "other_arguments",
     "other_kernels",
     "other_shares",
     "plain_loop",

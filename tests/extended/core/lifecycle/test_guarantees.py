@@ -48,10 +48,11 @@ def test_a_rollback_to_a_missing_step_is_rejected_with_the_steps_that_work(tmp_p
     assert f"resumed from step {step}," in ended(start(tmp_path / "b", flags(step)))
 
 
-def test_a_finished_run_says_that_its_script_has_changed(tmp_path: Path) -> None:
+def test_a_finished_run_rejects_an_edited_script(tmp_path: Path) -> None:
     ended(start(host := tmp_path / "a"))
     (host / "train.py").write_text((host / "train.py").read_text() + "print('edited')\n")
-    assert "train.py has changed since the run" in ended(start(host))
+    assert "train.py has changed since the run" in ended(start(host), 2)
+    assert "edited" in ended(start(host, "--data-parallel 1 --allow-change code"))
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (3, 2)])

@@ -40,12 +40,12 @@ if run.is_leader:
 
 
 class Host:
-    def __init__(self, root: Path, name: str) -> None:
+    def __init__(self, root: Path, name: str, options: str = "") -> None:
         self.disk = root / name
         self.disk.mkdir(exist_ok=True)
         flags = f"--groups 1 --with-others --checkpoint.store {root / 'store'} --fault_tolerance.interface=lo"
         self.shell = Shell(
-            root / f"{name}.out", f"outlast launch ../train.py {flags}", self.disk, {"OUTLAST_TOKEN": "t"}
+            root / f"{name}.out", f"outlast launch ../train.py {flags} {options}", self.disk, {"OUTLAST_TOKEN": "t"}
         )
 
     def events(self, kind, **fields):
@@ -101,7 +101,7 @@ def test_a_new_host_heals_without_a_download_and_finishes_if_the_leader_is_lost_
     versions = [(SCRIPT.replace("model.weight.tolist()", "0"), True), (SCRIPT, False), (f"{SCRIPT}# again\n", True)]
     for script, replaces in versions:
         (tmp_path / "train.py").write_text(script)
-        edited = Host(tmp_path, "b")
+        edited = Host(tmp_path, "b", "--allow-change code")
         assert edited.shell.end() == 0, edited.shell.output()
         is_stored = (tmp_path / "store/outputs/model.txt").read_text() == (edited.disk / "model.txt").read_text()
         assert is_stored == replaces

@@ -104,12 +104,13 @@ L.Trainer(max_epochs=2, logger=L.pytorch.loggers.CSVLogger("."), log_every_n_ste
 """
 
 
-def launch(host: Path, script: str, args: str = "", groups: int = 1, **env: str) -> Shell:
+def launch(host: Path, script: str, args: str = "", groups: int = 1, is_edited: bool = False, **env: str) -> Shell:
     """Start a script in a directory that also has a user's other files."""
     host.mkdir(exist_ok=True)
     for name, text in {"train.py": script, ".env": "secret", "tokens.bin": "1234", "notes.txt": ""}.items():
         (host / name).write_text(text)
-    line = f"outlast launch train.py --groups {groups} --page off --checkpoint.store {host.parent}/store -- {args}"
+    flags = f"--groups {groups} --page off --checkpoint.store {host.parent}/store" + " --allow-change code" * is_edited
+    line = f"outlast launch train.py {flags} -- {args}"
     process = Shell(host.with_suffix(".out"), line, host, {"HF_HOME": str(host / "hub"), **env})
     (host / ".launcher").write_text(str(process.pid))
     return process
@@ -142,7 +143,7 @@ def test_exactly_the_runs_files_outlive_two_hosts(tmp_path: Path) -> None:
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
     third = launch(tmp_path / "c", script, f"{outside} --smoothing unstored", groups=2)
-    assert third.end() == 0 and third.output().count("arguments differ from the run's in --smoothing,") == 1
+    assert third.end() == 2 and "--allow-change smoothing" in third.output()
     stored = [path for path in (tmp_path / "store").rglob("*") if path.is_file()]
     assert not [path for path in stored if b"unstored" in path.read_bytes()]
 
@@ -250,10 +251,10 @@ def test_a_launch_fails_until_its_only_model_may_leave_the_host(tmp_path: Path) 
 def test_a_stored_model_hides_no_newer_private_one_and_a_lost_host_fails_no_later_launch(tmp_path: Path) -> None:
     script = ATOMIC_PICKLE + 'open("model.pkl", "ab").write(os.urandom(8))\n'
     assert launch(tmp_path / "a", script + 'os.chmod("model.pkl", 0o644)\n').end() == 0
-    assert launch(tmp_path / "a", script + 'os.chmod("model.pkl", 0o600)\n').end() == 1
+    assert launch(tmp_path / "a", script + 'os.chmod("model.pkl", 0o600)\n', is_edited=True).end() == 1
     download(tmp_path, "old", code=1)
 
-    saving = launch(tmp_path / "b", ATOMIC_PICKLE + 'torch.save(model.state_dict(), "model.pt")\n')
+    saving = launch(tmp_path / "b", ATOMIC_PICKLE + 'torch.save(model.state_dict(), "model.pt")\n', is_edited=True)
     assert saving.end() == 0, saving.output()
     assert "model.pt" in download(tmp_path, "result")
 
@@ -261,7 +262,7 @@ def test_a_stored_model_hides_no_newer_private_one_and_a_lost_host_fails_no_late
 def test_tensors_that_the_script_has_deleted_hide_no_private_model(tmp_path: Path) -> None:
     saving = ATOMIC_PICKLE + 'torch.save(model.state_dict(), "draft.pt")\n'
     assert launch(tmp_path / "a", saving).end() == 0
-    deleting = launch(tmp_path / "b", saving + 'os.remove("draft.pt")\n')
+    deleting = launch(tmp_path / "b", saving + 'os.remove("draft.pt")\n', is_edited=True)
     assert deleting.end() == 1 and "lacks model.pkl" in deleting.output(), deleting.output()
     assert "draft.pt" not in download(tmp_path, "result", code=1)
 
@@ -277,7 +278,7 @@ def test_corrected_code_after_training_supersedes_a_lost_hosts_private_model(tmp
     assert launch(tmp_path / "a", FINAL_PICKLE.format("model.pkl", 0o600)).end() == 1
     download(tmp_path, "early", code=1)
 
-    corrected = launch(tmp_path / "b", FINAL_PICKLE.format("final.pkl", 0o644))
+    corrected = launch(tmp_path / "b", FINAL_PICKLE.format("final.pkl", 0o644), is_edited=True)
     assert corrected.end() == 0, corrected.output()
     assert "final.pkl" in download(tmp_path, "result")
 

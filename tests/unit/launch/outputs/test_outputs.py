@@ -1,6 +1,5 @@
 """The copies of a run's outputs, driven through journals as the ranks and the launcher write them."""
 
-import json
 import os
 import time
 from pathlib import Path
@@ -22,7 +21,6 @@ from outlast.launch.outputs.selection import Reason, select_outputs
 from outlast.launch.outputs.transfer import FileUploader
 from outlast.launch.store import outputs
 from outlast.launch.store.outputs import OutputCopier
-from outlast.programs.records.script_arguments import changed_arguments, warn_of_other_arguments
 
 
 class Host:
@@ -234,29 +232,3 @@ def test_download_skips_names_that_leave_the_directory(tmp_path: Path) -> None:
         remote.write(f"outputs/{name}", b"x")
     main(["download", store, str(tmp_path / "result")])
     assert [path.name for path in tmp_path.rglob("*")] == ["result", "good"]
-
-
-@pytest.mark.parametrize(
-    ("args", "changed"),
-    [
-        ("secret-1 --lr=0.1 --token -secret-2 --fast", []),
-        ("secret-1 --fast --token -secret-2 --lr 0.1", []),
-        ("secret-1 --lr 0.2 --token -secret-2 -n 1", ["--fast", "--lr", "-n"]),
-        ("secret-3 --lr 0.1 --token -secret-4 --fast", ["the positional arguments"]),
-    ],
-)
-def test_changed_arguments_are_named_and_no_value_is_stored(tmp_path: Path, args: str, changed: list[str]) -> None:
-    first = ["secret-1", "--lr", "0.1", "--token", "-secret-2", "--fast"]
-    assert not changed_arguments(str(tmp_path), first, False, False)
-    text = (tmp_path / "arguments.json").read_text()
-    assert "secret" not in text and "0.1" not in text
-    for replaces in (False, True):
-        assert changed_arguments(str(tmp_path), args.split(), False, replaces) == changed
-    assert not changed_arguments(str(tmp_path), args.split(), False, False)
-    assert json.loads((tmp_path / "arguments.json").read_text())["salt"] != json.loads(text)["salt"]
-
-
-def test_a_change_of_the_positional_arguments_is_named_in_a_sentence(tmp_path: Path, capfd: Any) -> None:
-    for args in (["a.txt"], ["b.txt"]):
-        warn_of_other_arguments(str(tmp_path), args, step=3, is_meant=True)
-    assert "the script's arguments have changed in the positional arguments\n" in capfd.readouterr().out

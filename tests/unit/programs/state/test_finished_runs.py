@@ -16,7 +16,7 @@ from outlast.launch.outputs.history import History
 from outlast.launch.outputs.records import Leader, Sources, Start
 from outlast.launch.store.outputs import OutputCopier
 from outlast.programs.api.resume.reopen import is_repeated_launch
-from outlast.programs.records.script_arguments import changed_arguments, describe_arguments
+from outlast.programs.records.script_arguments import describe_arguments
 from outlast.utils.user_program import Program
 from tests.unit.launch.outputs.test_outputs import Host
 
@@ -76,7 +76,6 @@ def test_the_leaders_code_counts_if_another_group_was_restarted_after_an_edit() 
 
 def test_a_command_continues_an_early_stop_only_once(tmp_path: Path) -> None:
     host = Host(tmp_path / "a", tmp_path / "store")
-    changed_arguments(host.journal.store, ["--patience=1"], is_new=True, replaces=False)
 
     def repeats(argument: str, allow_change: tuple[str, ...]) -> bool:
         config = Settings(checkpoint=CheckpointSettings(allow_change=allow_change))
@@ -84,7 +83,7 @@ def test_a_command_continues_an_early_stop_only_once(tmp_path: Path) -> None:
         return finished.repeats_stored_command(plan)
 
     assert repeats("--patience=1", ())
-    commands = [("--patience=2", ()), ("--patience=2", ("steps",)), ("--patience=3", ("steps",))]
+    commands = [("--patience=2", ("patience",)), ("--patience=2", ("steps",)), ("--patience=3", ("steps",))]
     for number, (argument, allow_change) in enumerate(commands):
         assert not repeats(argument, allow_change)
         host = Host(tmp_path / str(number), tmp_path / "store")

@@ -18,7 +18,6 @@ from outlast.errors import ConfigError
 from outlast.launch.console.output_lines import LineSplitter
 from outlast.launch.helpers.alerts import resolve_destinations
 from outlast.launch.replicas.replica_process import ProcessOutput
-from outlast.programs.records.script_arguments import changed_arguments
 from outlast.utils.messages import credentials
 from outlast.utils.messages.log import logger
 
@@ -119,12 +118,6 @@ def test_a_stored_string_gets_the_secret_of_the_process_that_loads_it(monkeypatc
     forget_secrets(monkeypatch)
     monkeypatch.setenv("HF_TOKEN", "hf_new5678")
     assert "abc" not in stored and credentials.reveal(stored) == "Bearer hf_new5678"
-
-
-def test_a_replaced_secret_is_no_other_argument(tmp_path):
-    changed_arguments(str(tmp_path), ["--hf_token", "hf_abc1234", "--lr", "1"], is_new=True, replaces=False)
-    args = ["--hf_token", "hf_new5678", "--lr", "2"]
-    assert changed_arguments(str(tmp_path), args, is_new=False, replaces=False) == ["--lr"]
 
 
 def test_an_alerts_command_with_a_secret_is_not_stored():

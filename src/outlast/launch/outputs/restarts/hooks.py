@@ -172,7 +172,8 @@ class RankFiles:
             if not self._start.is_end and not self._has_arrived:
                 logger.info(
                     f"notice: the checkpoint of step {step} has no record of the script's files, so they stay as they "
-                    "are, and a log may repeat rows"
+                    "are, and a log may repeat rows; if an earlier release has written it, the script's arguments and "
+                    "inputs aren't compared either"
                 )
         elif step:
             arrival = Arrival(journal, self._storage, manifest, later, is_repeated=self._has_arrived)

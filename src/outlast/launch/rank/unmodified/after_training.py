@@ -35,6 +35,7 @@ from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.launch.run_directory import script_outcome
 from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.muted_output import MutedOutput
+from outlast.programs.records.script_sources import record_exit
 from outlast.utils.background import run_briefly
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.processes.shutdown import flush_files
@@ -182,6 +183,11 @@ class AfterTraining:
         if claim.is_held or (self._leads and launch_context.is_between_trainings):
             claim.record(outcome)
         claim.release()
+
+    def on_success(self) -> None:
+        """Note that the script has ended without an error. That counts only in the group that writes its results."""
+        if self._leads and launch_context.has_finished:
+            record_exit()
 
     def begin_next(self) -> None:
         """Let the waiting groups follow this one into the program's next training."""

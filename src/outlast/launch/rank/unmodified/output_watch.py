@@ -15,6 +15,7 @@ from typing import Any
 from outlast.config.context.launch_context import launch_context
 from outlast.core.run_dir.own_files import is_own_directory, is_own_path
 from outlast.launch.outputs.disk import describe_file
+from outlast.launch.outputs.input_files import input_files_of
 from outlast.launch.outputs.journal import Journal, note
 from outlast.launch.outputs.names import SHARED_MEMORY, parent_of, root_of, temporary_root
 from outlast.launch.outputs.records import Checkpoint, Delete, Directory, Finding, Preparation, Write, WriteKind
@@ -104,6 +105,7 @@ def watch_outputs() -> None:
     atexit.register(_temporary.note_remaining)
     atexit.register(_note_caches, journal)
     observer = observer_of(journal)
+    input_files_of(journal)  # which notes the time
     if files := rank_files():
         for name in ("stat", "lstat"):  # neither has an audit event
             files.until_arrival.enter_context(replaced(os, name, _noting_absence(getattr(os, name), observer)))
@@ -302,8 +304,18 @@ def _note_write(path: str, kind: WriteKind = "file", replaces: bool = True) -> N
 
 
 def _note_read(file: Any) -> None:
-    if not isinstance(file, int):
-        _observer().on_read(_absolute(file))
+    if isinstance(file, int):
+        return
+    path = _absolute(file)
+    _observer().on_read(path)
+    if launch_context.is_between_trainings or not launch_context.has_begun:
+        with own_writes():
+            input_files_of(_journal()).on_read(path, _is_no_input)
+
+
+def _is_no_input(path: str) -> bool:
+    journal = _journal()
+    return bool(_belongs_to_system(journal, path) or _temporary.root_of(path) or _cache_of(journal, path))
 
 
 def _noting_absence(stat: Callable[..., os.stat_result], observer: FileObserver) -> Callable[..., os.stat_result]:

@@ -81,7 +81,7 @@ def is_repeated_launch(step: int, log: Callable[[str], None]) -> bool:
         return False
     log(
         f"the run ended early at step {step}, and repeating an earlier command doesn't continue it; to train further, "
-        "edit the script or change its arguments"
+        "edit the script, or allow a change of its arguments"
         + ("" if "steps" in plan.config.checkpoint.allow_change else ", or pass --allow-change steps")
     )
     return True

@@ -53,8 +53,8 @@ class DatasetDigest(NamedTuple):
         digest: A hash of the samples that could be read, or "" if there are none.
         why_partial: A clause that says why it doesn't cover all samples, or "" if it does.
         length: The number of samples in the datasets that could be read, unless the fingerprint has it elsewhere.
-        attributes: A hash of the other datasets' attributes that have one entry for each sample, or "". Those may be
-            caches, so a difference doesn't prove that the data has changed.
+        attributes: A hash of the other datasets' attributes that have one entry for each sample, or "". It is part
+            of the job's description, because stored fingerprints lack it.
         moved: If the samples have relative paths or paths with spaces, the digest without their directories.
     """
 

@@ -372,11 +372,12 @@ def _left_to_process(record: Record) -> Record:
     return record._replace(is_optional=True, text="" if record.problem == SECRET else record.text)
 
 
-def reachable_entries(scope: Scope) -> list[Entry]:
+def reachable_entries(scope: Scope, max_objects: int = _WITHOUT_ELEMENTS.objects) -> list[Entry]:
     """Return the objects that the variables on the stack lead to, the nearest first, without copying any tensor."""
     frames = Frames(scope)
     frames.read(ignored=())
-    return [*Snapshot(frames.mirrors | frames.globals, scope, _WITHOUT_ELEMENTS).entries.values()]
+    limits = _WITHOUT_ELEMENTS._replace(objects=max_objects)
+    return [*Snapshot(frames.mirrors | frames.globals, scope, limits).entries.values()]
 
 
 def _may_omit_state(o: Any) -> bool:

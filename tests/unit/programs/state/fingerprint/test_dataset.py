@@ -11,6 +11,7 @@ from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset,
 
 import outlast
 from outlast.audit import audit
+from outlast.config.context.launch_context import launch_context
 from outlast.core.events import read_events
 from outlast.core.events.rollback_log import Rollback
 from outlast.core.run_dir.rollback import load_step_key
@@ -125,7 +126,7 @@ def test_a_resume_says_that_it_has_compared_a_sample(tmp_path: Path, capfd: Any)
         assert ("only a sample of the training data" in capfd.readouterr().out) == is_resumed
 
 
-def test_a_resume_warns_of_an_edited_attribute_but_not_of_a_cache(tmp_path: Path, capfd: Any) -> None:
+def test_a_resume_rejects_an_edited_attribute_but_not_a_cache(tmp_path: Path, capfd: Any) -> None:
     class Encoded(torch.utils.data.Dataset):
         def __init__(self, last: float) -> None:
             self.encodings, self.cache = {"x": [[1.0]] * 29 + [[last]]}, list[Any]([None] * 30)
@@ -137,9 +138,16 @@ def test_a_resume_warns_of_an_edited_attribute_but_not_of_a_cache(tmp_path: Path
             self.cache[index] = (torch.tensor(self.encodings["x"][index]),)
             return self.cache[index]
 
-    for last in (1.0, 1.0, 2.0):
-        train(tmp_path, Subset(Encoded(last), range(1, 30)))
-        assert ("attributes have other contents" in "".join(capfd.readouterr())) == (last == 2.0)
+    def start(last: float, **options: Any) -> None:
+        launch_context.finished_dirs.clear()  # as in a new process
+        train(tmp_path, Subset(Encoded(last), range(1, 30)), **options)
+
+    start(1.0)
+    start(1.0)
+    with pytest.raises(SystemExit):
+        start(2.0)
+    assert "different contents of the dataset's attributes" in capfd.readouterr().err
+    start(2.0, allow_change=["data"])
 
 
 def test_the_digest_doesnt_repeat_an_earlier_releases_rollback() -> None:
