@@ -60,7 +60,6 @@ PRELOAD = (
     "safetensors.torch",
     "torch._dynamo",
     "torch.distributed.run",
-    "torch.profiler._cupti_monitor",
     "torch.utils.tensorboard",
 )
 """The modules that commands and ranks import, even lazily. Without preloading, each process would import them."""

@@ -316,6 +316,7 @@ class ScriptTraining:
         engine = self._engine
         if engine.ranks.any(not is_possible):
             return
+        self._tracker.discard_records()  # the rest of the pass has run since the step's examination
         # An open record has begun in the innermost loop, and so doesn't fit a resume from here.
         if self._is_stopping and not self._verifier.is_checking:
             self._stop()

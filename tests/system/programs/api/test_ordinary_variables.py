@@ -33,7 +33,8 @@ def test_a_donor_that_waits_in_mid_step_serves_the_values_of_its_last_commit(tmp
     flags = ["--groups=2", f"--ranks-per-group={ranks}", "--fault_tolerance.min_replica_size=2"]
     out = launch(tmp_path, *flags, MOMENTS="1:5:unit 0:10:unit")  # in mid-epoch, and in an epoch's first step
     assert_matches_one_process(tmp_path)
-    assert "healed from" in out and "not saving used_s: it differs" in out and "logged differs" not in out
+    logs = "".join(log.read_text() for log in (tmp_path / "run" / "logs").rglob("*.log"))
+    assert "healed from" in out and "not saving used_s: it differs" in logs and "logged differs" not in logs
 
 
 def test_a_run_that_ended_in_mid_epoch_continues_with_the_variables_of_that_epoch(tmp_path):

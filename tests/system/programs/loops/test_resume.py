@@ -256,6 +256,7 @@ moments.time = type("Clock", (), {{"monotonic": lambda: sys.now}})
 begin_epoch = StateTracker.begin_epoch
 StateTracker.begin_epoch = lambda *args: print("recording a moment") or begin_epoch(*args)
 
+num_passes = 0
 for epoch in range(4):
     batches = iter(loader)
     shifts = iter(range(10 * epoch, 100))
@@ -266,8 +267,9 @@ for epoch in range(4):
             update(x) if index == 1 else model(x).mean().backward()
         sys.now += AFTER_STEP_S
         model[0].bias.data *= 0.9
+        num_passes += 1  # after the tracker has examined the step
     sys.now += 100
-finish(model)
+finish(model, num_passes)
 """
 
 
