@@ -3,10 +3,11 @@
 Every file that the program writes during or after training is in the store, or the store says why it isn't.
 
 1. A host's processes append `records` to its `journal`, and those add up to a `history`.
-2. `discovery` adds what other programs have written in the program's directories.
+2. `discovery` adds what other programs have written in the program's directories, given its `activity`.
 3. `disk` reads the state of the files that the history names.
 4. `selection` is the pure function from the history and that state to the outputs, and to the reasons for the rest.
-5. The launcher copies the outputs with `transfer` and `log_transfer`. A rank only makes `copy_requests`.
+5. The launcher copies the outputs with `transfer` and `log_transfer`, after their `redaction`. A rank
+   only makes `copy_requests`.
 6. The `index` ties each stored file to a point of the run, and lists the files that the store lacks.
 7. `restore` brings files back to a new host, and `verification` compares a download with the index.
 8. `takeover` gives a new leader the files of the previous one, of which `prefetch` has already downloaded the large

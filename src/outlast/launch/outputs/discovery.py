@@ -2,7 +2,8 @@
 
 The observed writes say where to look. A directory that the program has created, and that has a result, is searched
 with its subdirectories. The working directory, the other directories with a result and the other ones that the program
-has created are searched with only the subdirectories that have appeared after training.
+has created are searched with only the subdirectories that have appeared after training. Anybody may put a file
+into a directory that the program hasn't created, so one from there counts only if `activity` can explain it.
 
 What is found goes into the journal, so that from then on it costs as much as a file that was seen to be written.
 """
@@ -138,7 +139,11 @@ class _Search:
         finding = Finding(path, "found" if place.is_new or place.depth is _Depth.ALL else "nearby", None)
         if is_changed:  # `chmod` and `ln` change the `ctime` of an old file too
             is_written = place.is_new or launch.was_training(status.st_mtime_ns)
-            return finding if is_written else self._skip(path)
+            # Not even the program's Python code is observed in a cache.
+            is_own = finding.kind == "found" or root_of(path, self._history.caches)
+            if is_written and (is_own or launch.was_active(status.st_mtime_ns, status.st_size)):
+                return finding
+            return self._skip(path)
         is_prepared = place.has_prepared and status.st_ctime_ns >= self._history.launched_ns
         return finding if is_prepared and self._is_finished else None
 

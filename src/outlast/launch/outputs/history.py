@@ -12,6 +12,7 @@ from typing import Self
 from outlast.launch.outputs.names import parent_of, root_of
 from outlast.launch.outputs.records import (
     NO_POINT,
+    Activity,
     Arrived,
     Capture,
     Checkpoint,
@@ -43,6 +44,8 @@ from outlast.launch.outputs.records import (
     key_of,
 )
 
+MAX_ACTIVITIES = 1000
+"""The number of the latest activities that a compaction keeps. The files of earlier ones have long been found."""
 _TIME = attrgetter("time_ns")
 
 
@@ -70,6 +73,10 @@ class CurrentLaunch:
     """Each time at which those sets have changed, and `was_training` from then on."""
     trained_ns: int = 0
     """The time at which the first training ended, if this host has run the code after it."""
+    activities: dict[int, Activity] = field(default_factory=dict)
+    """By their beginnings. The code after a training is one too, until the next training begins."""
+    after_training: Activity | None = None
+    training: int = 1
     sources: dict[str, Sources] = field(default_factory=dict)
     """By rank. One that was restarted after an edit has other code than the rest."""
 
@@ -84,9 +91,15 @@ class CurrentLaunch:
             case Start():
                 self.training_groups.add(record.group)
                 self.unobserved_groups.discard(record.group)
+                if self.after_training and record.training > self.training:
+                    self.add_activity(replace(self.after_training, until_ns=record.time_ns))
+                    self.after_training = None
+                self.training = record.training
             case Trained():
                 self.trained_ns = self.trained_ns or record.time_ns
                 self.unobserved_groups.clear()
+                self.after_training = self.after_training or Activity(record.time_ns)
+                self.add_activity(self.after_training)
         is_training = bool(self.training_groups and not self.unobserved_groups)
         self.periods[bisect.bisect(self.periods, (record.time_ns, True)) :] = [(record.time_ns, is_training)]
 
@@ -94,6 +107,14 @@ class CurrentLaunch:
         """Return whether a file that nobody was seen to write at a time is from training, or from the code after it."""
         position = bisect.bisect(self.periods, (time_ns, True))
         return position > 0 and self.periods[position - 1][1]
+
+    def add_activity(self, activity: Activity) -> None:
+        """Add an activity, or give it its end."""
+        self.activities[activity.time_ns] = activity
+
+    def was_active(self, time_ns: int, num_bytes: int) -> bool:
+        """Return whether the program may have written a file unobserved, given when that has changed and its size."""
+        return any(activity.covers(time_ns, num_bytes) for activity in self.activities.values())
 
 
 @dataclass
@@ -200,6 +221,8 @@ class History:
                 self._add_role(record)
             case Rename():
                 self.renames[record.inode] = record
+            case Activity():
+                self.launch.add_activity(record)
             case Finished():
                 self.has_finished = True
             case FilesStored():
@@ -441,6 +464,9 @@ def compact(records: Iterable[Record], ctimes_ns: Collection[int], traceless: Co
         dates_a_file = bisect.bisect(times_ns, step.time_ns) < bisect.bisect(times_ns, following.time_ns)
         if not dates_a_file and step.has_led == following.has_led and step.step <= following.step:
             del latest[key_of(step)]
+    ended = [record for record in latest.values() if isinstance(record, Activity) and record.until_ns]
+    for activity in ended[:-MAX_ACTIVITIES]:
+        del latest[key_of(activity)]
     forgotten = set[str]()
     for key, record in reversed([*latest.items()]):  # the program may have written such a path again since
         if isinstance(record, Delete) and record.path in traceless:

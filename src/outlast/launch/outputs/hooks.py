@@ -14,6 +14,7 @@ from outlast.config.context.rank_plan import OutputLocation
 from outlast.core.events import rollback_log
 from outlast.core.store.client.remote_fs import describe_error
 from outlast.core.store.client.retries import backoff, retry
+from outlast.launch.outputs.activity import activity_watcher
 from outlast.launch.outputs.copy_requests import mark_step_end, request_copy
 from outlast.launch.outputs.index import OutputIndex, describe_lost, withdraw
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal, note, note_training_start, set_point
@@ -72,6 +73,7 @@ def on_process_start() -> None:
     global _process_started_ns
     _process_started_ns = time.time_ns()
     atexit.register(note_sources)
+    activity_watcher.install()
 
 
 def note_start(config: Settings, rank: int, step: int) -> None:
@@ -79,6 +81,7 @@ def note_start(config: Settings, rank: int, step: int) -> None:
     global _sources, _committed_ns
     _committed_ns = time.time_ns()
     note_training_start(config, rank, step)
+    activity_watcher.on_training_start()
     if Journal.of_this_rank():
         if not _sources and (program := launch_context.plan.program):
             allow_change = launch_context.config.checkpoint.allow_change
@@ -222,6 +225,7 @@ def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
         _committed_ns = time.time_ns()
     has_healed, _committed_step = step > _committed_step + 1 and not launch_context.is_semi_sync, step
     set_point((launch_context.training, step))
+    activity_watcher.on_step_end()
     if is_leader and (journal := Journal.of_this_rank()):
         mark_step_end(journal)
     if (note(Leader(rank_name, is_leader)) or has_healed) and is_leader:

@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -97,10 +97,10 @@ class OutputIndex:
         cwd = PurePosixPath(host["cwd"]) if "cwd" in host else None
         hashes = host.get("hashes", {})
         first_steps = host.get("first_steps", {})
+        local_hashes = host.get("local_hashes", {})
         for name, fields in host["stored"].items():
-            self.uploads[name].append(
-                OutputVersion(*fields, hash=hashes.get(name, ""), first_step=first_steps.get(name))
-            )
+            version = OutputVersion(*fields, hash=hashes.get(name, ""), first_step=first_steps.get(name))
+            self.uploads[name].append(replace(version, local_hash=local_hashes.get(name, "")))
             if cwd:
                 self.working_dirs[name].add(cwd)
         for name, fields in host.get("replacing", {}).items():
@@ -292,6 +292,7 @@ def write_index(
     contents = {
         "stored": {name: version.to_list() for name, version in history.uploaded.items()},
         "hashes": {name: version.hash for name, version in history.uploaded.items() if version.hash},
+        "local_hashes": {name: each.local_hash for name, each in history.uploaded.items() if each.local_hash},
         "first_steps": {
             name: each.first_step for name, each in history.uploaded.items() if each.first_step is not None
         },

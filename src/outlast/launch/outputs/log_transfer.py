@@ -17,6 +17,7 @@ from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_chunks import Chunk, chunk_name, fetch_outputs, stored_outputs
 from outlast.launch.outputs.names import APPENDED, CHUNKS, LOGS, path_of
 from outlast.launch.outputs.records import FileVersion, LogTransfer, Transfer, version_of
+from outlast.launch.outputs.redaction import redact_start
 from outlast.launch.outputs.transfer import stored_sizes
 
 MIN_CHUNK_BYTES = 1 << 20
@@ -112,10 +113,10 @@ def _first_offset(
     continuation = last.start if last.end - last.start < MIN_CHUNK_BYTES else last.end
     if _is_own(history, name, chunks):
         sent = history.log_transfers[name]
-        if hash_of(path, last.end) == sent.hash:
+        if hash_of_upload(path, last.end) == sent.hash:
             return continuation
         # A resume has cut the log back to its checkpoint, and the chunks before that place stay.
-        is_cut = sent.cut_hash and hash_of(path, sent.cut_bytes) == sent.cut_hash
+        is_cut = sent.cut_hash and hash_of_upload(path, sent.cut_bytes) == sent.cut_hash
         return max(chunk.start for chunk in chunks if chunk.start <= sent.cut_bytes) if is_cut else 0
     takeover = None if name.startswith(LOGS) else history.launch.takeover
     if takeover and takeover.time_s < (later_s := OutputIndex.read(journal.store).taken_over_s):
@@ -125,7 +126,7 @@ def _first_offset(
     with tempfile.TemporaryDirectory(dir=journal.file.parent) as staging:
         theirs = _download(remote, name, chunks, Path(staging))
         size = path.stat().st_size
-        if hash_of(theirs, min(size, last.end)) == hash_of(path, min(size, last.end)):
+        if hash_of_upload(theirs, min(size, last.end)) == hash_of_upload(path, min(size, last.end)):
             if size >= last.end:
                 journal.note(LogTransfer(name, last.end, hash_of(theirs, last.end)))
             return continuation if size > last.end else None
@@ -140,11 +141,13 @@ def _send(
 ) -> bool:
     """Upload a part of a log, and record the progress after each chunk. Return False if that is cancelled."""
     with path.open("rb") as file:
-        hasher = _read_and_hash(file, offsets.start)
+        hasher = _read_and_hash(file, offsets.start, redacts=True)
         for start in offsets[::MAX_CHUNK_BYTES] if offsets.stop else [0]:  # an empty log is stored too
             if is_cancelled():
                 return False
             data = file.read(min(MAX_CHUNK_BYTES, offsets.stop - start))
+            if start == 0:
+                data = redact_start(data)
             remote.publish(chunk_name(name, start), data)
             hasher.update(data)
             journal.note(LogTransfer(name, start + len(data), hasher.hexdigest()))
@@ -190,8 +193,16 @@ def hash_of(path: Path, num_bytes: int) -> str:
         return _read_and_hash(file, num_bytes).hexdigest()
 
 
-def _read_and_hash(file: BinaryIO, num_bytes: int) -> xxhash.xxh32:
+def hash_of_upload(path: Path, num_bytes: int) -> str:
+    """Return the `hash_of` that a log has in the store, where it is redacted."""
+    with path.open("rb") as file:
+        return _read_and_hash(file, num_bytes, redacts=True).hexdigest()
+
+
+def _read_and_hash(file: BinaryIO, num_bytes: int, redacts: bool = False) -> xxhash.xxh32:
     hasher = xxhash.xxh32()
+    if redacts:
+        hasher.update(redact_start(file.read(min(MAX_CHUNK_BYTES, num_bytes))))
     while data := file.read(min(MAX_CHUNK_BYTES, num_bytes - file.tell())):
         hasher.update(data)
     return hasher

@@ -45,6 +45,7 @@ class OutputVersion:
         mtime_ns: Its modification time on the host that wrote it.
         hash: A hash of its contents, if it was uploaded by a later release than 0.6.0.
         first_step: The `step` of the file's first version, if that is known.
+        local_hash: A hash of the host's own file, if the store has a redacted copy.
     """
 
     time_s: float
@@ -54,6 +55,11 @@ class OutputVersion:
     mtime_ns: int = 0
     hash: str = ""
     first_step: int | None = None
+    local_hash: str = ""
+
+    def is_copy_of(self, file_hash: str) -> bool:
+        """Return whether this version was uploaded from a file with a hash."""
+        return file_hash in (self.hash, self.local_hash)
 
     def existed_at(self, step: float) -> bool:
         """Return whether the program had written this version or an earlier one when a step was committed."""
@@ -287,6 +293,26 @@ class Trained:
 
 
 @dataclass(frozen=True)
+class Activity:
+    """The program's native code or child processes may write files in a period; see `activity`.
+
+    Attributes:
+        time_ns: Its beginning.
+        until_ns: Its end, or 0 until a second record gives that.
+        min_bytes: The size of the smallest file that counts.
+    """
+
+    time_ns: int
+    until_ns: int = 0
+    min_bytes: int = 0
+
+    def covers(self, time_ns: int, num_bytes: int) -> bool:
+        """Return whether a file of some size that has changed at a time counts as the program's."""
+        has_ended = 0 < self.until_ns < time_ns
+        return self.time_ns <= time_ns and not has_ended and num_bytes >= self.min_bytes
+
+
+@dataclass(frozen=True)
 class Start:
     """A rank has begun to train at a step, with the settings `upload_trainer_checkpoints` and `max_restore_gb`.
 
@@ -443,7 +469,7 @@ class Indexed:
 
 
 Record = (
-    (Write | Delete | Directory | Checkpoint | Finding | Role | Rename)
+    (Write | Delete | Directory | Checkpoint | Finding | Role | Rename | Activity)
     | (Finished | FilesStored | Arrived)
     | (Launch | Preparation | Start | Trained | Step | Capture | Leader | Takeover | Overtaken | Sources)
     | (Transfer | LogTransfer | Removal | Indexed)
@@ -471,6 +497,8 @@ def key_of(record: Record) -> Hashable:
             return Rename, record.inode
         case Step():
             return Step, record.time_ns
+        case Activity():
+            return Activity, record.time_ns
         case Leader():
             return Leader, record.rank
         case Sources():

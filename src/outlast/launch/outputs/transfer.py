@@ -10,7 +10,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -26,10 +26,12 @@ from outlast.launch.outputs.log_chunks import stored_outputs
 from outlast.launch.outputs.names import APPENDED, CHUNKS, FINISHED, LOGS, PARTIAL, path_of, root_of
 from outlast.launch.outputs.precedence import is_behind_store, was_displaced
 from outlast.launch.outputs.records import NO_POINT, Delete, OutputVersion, Point, Removal, Transfer
+from outlast.launch.outputs.redaction import without_secrets
 from outlast.launch.outputs.restarts.stored_versions import VersionUploader
 from outlast.launch.outputs.selection import LocalFile, Selection, select_outputs
 from outlast.launch.outputs.snapshots import snapshots_of
 from outlast.utils.files.atomic_fs import unique_suffix
+from outlast.utils.messages.credentials import HIDDEN
 from outlast.utils.messages.formatting import join_some
 
 SETTLED_S = 2.0
@@ -135,6 +137,7 @@ class FileUploader:
         self._indexed: object = None
         """What the index had to say when it was last written."""
         self._announced = set[str]()
+        self._redacted = set[str]()
         self._replacing = dict[str, OutputVersion]()
         """The uploads in progress that replace a stored version."""
 
@@ -264,6 +267,8 @@ class FileUploader:
             target = PARTIAL + unique_suffix() if may_change and file.name in stored else file.name
             targets[target] = snapshots.get(file.name, (file, Path(file.path)))
 
+        redacted = dict[str, Path]()
+
         def on_done(target: str) -> None:
             file, source = targets[target]
             file_hash = hash_output(source) if file.name in snapshots else _hash_if_unchanged(file)
@@ -273,13 +278,27 @@ class FileUploader:
                     remote.copy(target, file.name)
                 time_s = time_after(history.removals[file.name].time_s if file.name in history.removals else 0.0)
                 version = replace(_output_version(file, history), time_s=time_s, hash=file_hash)
+                if target in redacted:
+                    version = replace(version, hash=hash_output(redacted[target]), local_hash=file_hash)
+                    self._announce_redaction(file.name)
                 self._journal.note(Transfer(file.name, file.version, file.ctime_ns, version))
             if target != file.name or not is_intact:
                 remote.remove(target)
             if is_last and not is_intact:
                 raise OSError(f"{file.path} has changed during its upload")
 
-        remote.put_files({target: source for target, (_, source) in targets.items()}, on_done)
+        sources = {target: source for target, (_, source) in targets.items()}
+        with ExitStack() as stack:
+            for target, source in sources.items():
+                copy = stack.enter_context(without_secrets(source))
+                if copy != source:
+                    redacted[target] = copy
+            remote.put_files(sources | redacted, on_done)
+
+    def _announce_redaction(self, name: str) -> None:
+        if name not in self._redacted:
+            self._log(f"{name} contains a secret, so the store gets a copy with {HIDDEN} in its place")
+            self._redacted.add(name)
 
     def _remove_obsolete(self, remote: RemoteFS, survey: _Survey, stored: set[str], is_finished: bool) -> None:
         """List the stored files that are no longer outputs as deleted, and remove those that no resume can need."""

@@ -314,6 +314,34 @@ def redact_output(text: str) -> str:
     return text
 
 
+def mask(text: str) -> str:
+    """Return a file's text with `HIDDEN` in place of each known secret and token, padded to as many bytes.
+
+    This is stricter than `redact_output`, because a result may have words, numbers and addresses that look secret.
+    """
+
+    def masked(secret: str) -> str:
+        return HIDDEN.ljust(len(secret.encode(errors="surrogateescape")), "*")
+
+    def mask_token(match: re.Match[str]) -> str:
+        return masked(match[0]) if match.lastgroup == "token" and _is_secret_form(match) else match[0]
+
+    def mask_assignment(match: re.Match[str]) -> str:
+        name, value = match[1], match[2]
+        return match[0].removesuffix(value) + masked(value) if has_credential_name(name) else match[0]
+
+    for spelling in _spellings:
+        if spelling not in text or len(spelling) < MIN_LENGTH:
+            continue
+        if _is_words(spelling) or spelling.isdigit():
+            text = re.sub(rf"""(?<![\w-])([\w-]+)["']?[=: ]+["']?({re.escape(spelling)})""", mask_assignment, text)
+        else:
+            text = text.replace(spelling, masked(spelling))
+    if not _TOKEN.search(text):  # which is much faster
+        return text
+    return _FORMS.sub(mask_token, text)
+
+
 def describe_stray_characters(value: str) -> str:
     """Return what pasting or a Windows editor has left around a token or a URL, such as "ends with a space", or ""."""
     names = {" ": "a space", "\t": "a tab", "\r": "a carriage return", "\n": "a line break"}

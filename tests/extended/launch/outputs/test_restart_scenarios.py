@@ -36,6 +36,39 @@ def test_large_versions_come_back_on_an_empty_disk(tmp_path: Path) -> None:
     assert not [path for path in scenario.store.glob("files/**/*") if path.stat().st_size > 1 << 20]
 
 
+def test_a_secret_stays_out_of_the_store_although_the_run_moves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = """
+        Path("args.txt").write_text(os.environ["HF_TOKEN"])
+    """
+    body = """
+        assert Path("args.txt").read_text() == os.environ["HF_TOKEN"]
+        if step == 1:
+            Path("constant.txt").write_text(f"1 {os.environ['HF_TOKEN']}")
+        previous = os.path.exists("last.txt") and Path("last.txt").read_text()[:2]
+        append("log.txt", [step, os.environ["HF_TOKEN"], previous])
+        Path("last.txt").write_text(f"{step} {os.environ['HF_TOKEN']}")
+    """
+    scenario = Scenario(tmp_path, loop(before, body + '    torch.save([], "model.pt")'), has_store=True)
+    tokens = ["x7Kq2mZp9Lw4", "b3Vn8rTy1Hd6", "f5Gs0cJu2Xe9"]
+    monkeypatch.setenv("HF_TOKEN", tokens[0])
+    expected = scenario.run_plainly()
+    for token, step in zip(tokens[:2], (7, 6), strict=True):  # the second host adds no checkpoint
+        monkeypatch.setenv("HF_TOKEN", token)
+        scenario.fail_at(step)
+        assert (scenario.disk / "args.txt").read_text() == token and "warning" not in scenario.output, scenario.output
+        stored = [path.read_bytes() for path in scenario.store.rglob("*") if path.is_file()]
+        assert not [data for data in stored if token.encode() in data]
+        scenario.disk = scenario.new_disk()
+    monkeypatch.setenv("HF_TOKEN", tokens[2])
+    scenario.finish()
+    assert "step 4" in scenario.output and "last.txt contains a secret" in scenario.output
+    found = scenario.download()
+    for name in ("args.txt", "constant.txt", "last.txt", "log.txt"):
+        assert found[name] == str(expected[name]).replace(tokens[0], "<secret>****")
+
+
 @pytest.mark.parametrize("write", ["Path('labels.txt').write_text(large(step))", "append('labels.txt', step)"])
 def test_a_large_prepared_file_that_changes_after_the_checkpoint_comes_back(tmp_path: Path, write: str) -> None:
     before = "os.path.exists('labels.txt') or Path('labels.txt').write_text(large(0))"

@@ -105,6 +105,8 @@ def excuse_for(name: str, job: Job) -> Reason | None:
     writes = [each for each in job.operations if each.name == name and each.verb in ("native", "program")]
     if writes and "/" not in name and max(each.step for each in writes) < job.lost_after:
         return Reason.UNOBSERVED
+    if writes and "/" not in name and any(each.verb == "native" and each.step < STEPS for each in writes):
+        return Reason.UNOBSERVED  # nothing tells a small one from anybody else's
     return EXCUSES.get(name)
 
 

@@ -69,6 +69,53 @@ def test_an_archive_beside_a_created_directory_is_stored(host: Host) -> None:
     assert listed(host) == {Reason.UNOBSERVED: [f"_root{volume}/other-job"]}
 
 
+def test_a_shared_directory_gives_only_what_the_script_may_have_written(host: Host) -> None:
+    code = """
+        import ctypes, threading
+
+        def write_unobserved(name, num_bytes=1):
+            await_disk_clock()
+            os.write(descriptor := ctypes.CDLL(None).creat(name.encode(), 0o644), bytes(num_bytes))
+            os.close(descriptor)
+            await_disk_clock(hooks.CLOCK_TICK_NS)
+
+        def end_step(step):
+            hooks.on_commit("g0.0", True, step)
+            await_disk_clock(hooks.CLOCK_TICK_NS)
+
+        shell("head -c 100000 /dev/zero > dataset")
+        await_disk_clock()
+        start()
+        shell("touch waited")
+        write_unobserved("key-after-child")
+        os.system("touch system")
+        background = subprocess.Popen("read line; touch background", shell=True, stdin=subprocess.PIPE)
+        end_step(1)
+        background.stdin.close()
+        os.waitid(os.P_PID, background.pid, os.WEXITED | os.WNOWAIT)
+        # Here the standard library stands for one that starts a service.
+        service = threading.Thread(target=subprocess.Popen, args=(["sleep", "5"],))
+        service.start()
+        service.join()
+        end_step(2)
+        write_unobserved("key-beside-service")
+        write_unobserved("native", 100_000)
+        end_step(3)
+        end_step(4)
+        ctypes.CDLL(None).utime(b"dataset", None)
+        await_disk_clock(hooks.CLOCK_TICK_NS)
+        end_training()
+        write_unobserved("after")
+        launch_context.training = 2
+        start()
+        write_unobserved("key-in-second-training")
+    """
+    run(host, code)
+    assert finish(host) == {"waited", "system", "background", "native", "after"}
+    keys = ["key-after-child", "key-beside-service", "key-in-second-training"]
+    assert listed(host) == {Reason.UNOBSERVED: ["dataset", *keys]}
+
+
 def test_a_stop_stores_what_a_checkpoint_only_lists(host: Host) -> None:
     run(host, 'start(); shell("touch model.onnx")')
     assert not host.copy() and listed(host) == {Reason.UNOBSERVED: ["model.onnx"]}

@@ -21,6 +21,8 @@ from outlast.launch.outputs.selection import Reason, select_outputs
 from outlast.launch.outputs.transfer import FileUploader
 from outlast.launch.store import outputs
 from outlast.launch.store.outputs import OutputCopier
+from outlast.tools.runs.store_listing import StoreListing
+from outlast.utils.messages import credentials
 
 
 class Host:
@@ -107,6 +109,24 @@ def test_a_host_that_has_waited_replaces_a_result_only_with_an_edited_script(tmp
         host.journal.note(Sources({"train.py": source}))
         assert copier.finish(True, True, bool)[0]
     assert host.remote.read("model") == (b"first on a" if script == "first" else b"edited on b")
+
+
+def test_the_store_gets_a_text_without_its_secrets_and_any_other_file_as_it_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(credentials, "_spellings", ("x7Kq2mZp9Lw4", "training"))
+    host = Host(tmp_path / "a", tmp_path / "store")
+    harmless = {"binary": "\0x7Kq2mZp9Lw4", "notes": '{"mode": "training", "sample": "postgres://me:secret123@db"}'}
+    args = f'{{"key": "x7Kq2mZp9Lw4", "password": "training", "default": "hf_{"aB3" * 12}"}}'
+    for name, text in {"args.json": args, **harmless}.items():
+        host.write(name, text)
+    for row in ("x7Kq2mZp9Lw4\n", "loss 1\n"):
+        host.write("train.log", row, "log")
+        stored = host.copy(is_finished=True)
+    redacted = f'{{"key": "<secret>****", "password": "<secret>", "default": "<secret>{"*" * 31}"}}'
+    assert stored == {"args.json": redacted, "train.log": "<secret>****\nloss 1\n", **harmless}
+    assert (host.cwd / "args.json").read_text() == args
+    assert not StoreListing.read(host.journal.store).fetch(stored, tmp_path, lambda *_: None)  # none counts as damaged
 
 
 def test_joined_logs_keep_whole_lines() -> None:

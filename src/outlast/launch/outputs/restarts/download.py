@@ -12,15 +12,16 @@ from outlast.core.events import rollback_log
 from outlast.core.store.client.read_retries import read_with_retries
 from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.launch.outputs.disk import describe_file
-from outlast.launch.outputs.index import OutputIndex, describe_lost
+from outlast.launch.outputs.index import OutputIndex, describe_lost, hash_output
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_chunks import Chunk, stored_outputs
-from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of
+from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of, hash_of_upload
 from outlast.launch.outputs.names import APPENDED, LOGS, is_run_file, path_of
 from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import Arrived, LogTransfer, Transfer
+from outlast.launch.outputs.redaction import is_redacted
 from outlast.launch.outputs.restarts.arrival import Arrival
-from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
+from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, hash_of_start
 from outlast.launch.outputs.restarts.ownership import RunFiles
 from outlast.launch.outputs.restarts.stored_versions import VERSIONS
 from outlast.launch.outputs.restore import FileRestorer, download_outputs, restore_logs, within_limit
@@ -42,6 +43,7 @@ class StoredFiles:
     Attributes:
         names: The program's files among the outputs.
         has_finished: Whether a launch has completed the run.
+        redacted: The entries that take the place of those whose stored versions have turned out to be redacted.
     """
 
     def __init__(self, journal: Journal, step: int, listed: Collection[str], is_cancelled: Callable[[], bool]) -> None:
@@ -58,6 +60,7 @@ class StoredFiles:
         self._logs = {name for name in self._outputs if APPENDED + name in objects}
         self.names = {*self._outputs}
         self.has_finished = bool(self._index.published)
+        self.redacted = dict[str, Entry]()
 
     @classmethod
     def read(
@@ -105,7 +108,7 @@ class StoredFiles:
             if not sent or sent.num_bytes != size:  # another host has stored more, and this one's log replaces that
                 logs.append(LogTransfer(name, size, ""))
             elif entry and MAX_CHUNK_BYTES < entry.num_bytes < size and entry.equals(path := path_of(journal, name)):
-                logs.append(replace(sent, cut_bytes=entry.num_bytes, cut_hash=hash_of(path, entry.num_bytes)))
+                logs.append(replace(sent, cut_bytes=entry.num_bytes, cut_hash=hash_of_upload(path, entry.num_bytes)))
         journal.note(Arrived(max(map(self._index.upload_time, self._index.uploads), default=0.0)), *logs)
         with suppress(Exception):  # the uploads then keep the stored logs under other names
             restore_logs(journal, self._is_cancelled, max_bytes, excluded=own)
@@ -152,7 +155,12 @@ class StoredFiles:
         """Give a path a downloaded file, and return whether that was the right one."""
         journal = self._journal
         if entry.hash and not entry.begins(file):
-            return False
+            if not self._is_redacted_version(name, entry, file, is_output):
+                return False
+            if entry.kind is Kind.PREPARED and path_of(journal, name).is_file():
+                return True  # this start has written the file with its own secret, and may read that back
+            entry = entry._replace(hash=hash_of_start(file, entry.num_bytes))
+            self.redacted[name] = entry
         if not entry.hash:
             if OutputVerifier(journal.store, self._index, rollback_log.read_all(journal.run_dir)).is_damaged(
                 name, file
@@ -170,6 +178,15 @@ class StoredFiles:
             downloaded_s = None if is_log else self._index.upload_time(name)
             journal.note(Transfer(name, installed.version, installed.ctime_ns, downloaded_s=downloaded_s))
         return True
+
+    def _is_redacted_version(self, name: str, entry: Entry, file: Path, is_output: bool) -> bool:
+        """Return whether a download differs from an entry because the store has it without its secrets."""
+        if not is_redacted(file) or file.stat().st_size < entry.num_bytes:
+            return False
+        if not is_output or name in self._logs:  # nothing has the hash of such a copy
+            return True
+        version = self._index.stored(name)
+        return bool(version and version.is_copy_of(entry.hash) and version.hash == hash_output(file))
 
     def _source_of(self, name: str, entry: Entry, versions: Mapping[str, int]) -> list[Chunk]:
         """Return the chunks of the file that has an entry's version, named from the top of the store."""

@@ -222,9 +222,21 @@ class RankFiles:
             observed |= {name for name, entry in other.entries.items() if entry.kind in RESULT_KINDS}
         self._later_outputs = stored.later_than(manifest, observed)
         installed = stored.download(arrival, needed, self._max_bytes) if arrival else set[str]()
+        if arrival and stored.redacted:
+            arrival.manifest = Manifest({**manifest.entries, **stored.redacted}, manifest.originals)
+            self._amend_manifest(stored.redacted)
         self._lost = needed.keys() - stored.names
         stored.continue_logs(manifest, self._max_bytes)
         return {name: entry for name, entry in needed.items() if name not in installed}
+
+    def _amend_manifest(self, entries: dict[str, Entry]) -> None:
+        """Give the loaded checkpoint's manifest other entries, here and in the store."""
+        from outlast.launch.outputs.restarts.stored_versions import upload_manifests  # it loads the code for stores
+
+        id = next(id for id in _manifest_ids(self._start) if self._manifests.read(id))
+        manifest = self._manifests.read(id) or Manifest()
+        self._manifests.write(id, Manifest({**manifest.entries, **entries}, manifest.originals))
+        upload_manifests(self._journal, self._manifests)
 
     def unstored_files(self, step: int, is_end: bool) -> list[str]:
         """Return the results that a stored checkpoint has, and that the store lacks. The driver's errors propagate."""

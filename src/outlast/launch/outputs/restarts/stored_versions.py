@@ -21,6 +21,7 @@ from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import path_of
 from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import FilesStored, Point, Role
+from outlast.launch.outputs.redaction import without_secrets
 from outlast.launch.outputs.restarts.manifest import (
     MAX_BYTES,
     Entry,
@@ -80,7 +81,8 @@ class VersionUploader:
                 if self._is_output(remote, name, entry):
                     remote.copy(f"outputs/{name}", target)
                 else:
-                    remote.put(place, target)
+                    with without_secrets(place, is_log=entry.kind is Kind.LOG) as source:
+                        remote.put(source, target)
             self._handled.add(key)
 
     def _is_output(self, remote: RemoteFS, name: str, entry: Entry) -> bool:
@@ -116,7 +118,7 @@ def unstored_files(journal: Journal, manifest: Manifest) -> list[str]:
     lacking = list[str]()
     for name, entry in results.items():
         output = index.stored(name)
-        is_output = output is not None and output.hash == entry.hash and not index.is_deleted(name)
+        is_output = output is not None and output.is_copy_of(entry.hash) and not index.is_deleted(name)
         if entry.is_stored and not is_output and f"{VERSIONS}/{entry.hash}" not in versions:
             lacking.append(name)
     return sorted(lacking)
