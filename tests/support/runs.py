@@ -619,7 +619,7 @@ def same_bits(run_dir: Path, expected: Audit) -> Audit:
     """Assert that a run finished, violated no guarantee and is bitwise identical to `expected`. Return its audit."""
     report = audit(read_events(run_dir))
     assert report.broken == ()
-    assert report.finished and report.units_exactly_once and report.samples_exactly_once
+    assert report.finished and False not in (report.units_exactly_once, report.samples_exactly_once)
     compared = compare(report, expected)
     assert compared.same, compared.difference
     assert report.final_digest == expected.final_digest

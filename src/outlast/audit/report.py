@@ -23,6 +23,7 @@ from outlast.utils.messages.plain_text import single_line
 MAX_SHOWN = 20
 """The maximum number of findings that are listed. The reported count includes all of them."""
 DESCRIPTION = "Verify a run's guarantees from its event log. `outlast docs operations` explains the metrics."
+_NOT_OBSERVED = "not observed"
 _NOT_REPRODUCIBLE = "Groups that commit a step together stay equal, but a step that is redone may give other weights"
 
 
@@ -187,13 +188,13 @@ def _summary(a: Audit, name: str) -> Table:
     rounds = f" in {len(a.rounds.history)} rounds" if a.rounds else ""
     unfinished = "" if a.finished else " (not finished)"
     skipped = describe_skipped([step.skipped for step in a.history if step.skipped], a.committed_steps)
-    is_known = a.samples_exactly_once or a.broken
+    microbatches = _NOT_OBSERVED if a.units_exactly_once is None else _yes_no(a.units_exactly_once)
     rows = [
         ("verdict", verdict),
         ("steps committed", f"{a.committed_steps} of {known_steps(a.steps) or '?'}{rounds}{unfinished}"),
         *([("updates skipped", _literal(skipped))] if skipped else ()),
-        ("each microbatch used once", _yes_no(a.units_exactly_once)),
-        ("each sample used once", _yes_no(a.samples_exactly_once) if is_known else "not guaranteed: see the notes"),
+        ("each microbatch used once", microbatches),
+        ("each sample used once", _describe_samples(a)),
         *([("averaging weights correct", _yes_no(a.rounds.weights_right))] if a.rounds else ()),
         ("shared weights equal" if a.rounds else "digests equal", _yes_no(a.digests_equal)),
         *([("reproducible", _literal(f"no: {a.nondeterminism}. {_NOT_REPRODUCIBLE}"))] if a.nondeterminism else ()),
@@ -226,6 +227,14 @@ def _caveats(a: Audit) -> list[str]:
     if a.finished and not a.rounds and (unchecked := a.steps - a.committed_steps):
         caveats.append(f"{pluralize(unchecked, 'step')} had no events to check")
     return caveats
+
+
+def _describe_samples(a: Audit) -> str:
+    if a.samples_exactly_once is None:
+        return _NOT_OBSERVED
+    if not (a.samples_exactly_once or a.broken):
+        return "not guaranteed: see the notes"
+    return _yes_no(a.samples_exactly_once)
 
 
 def _describe_shares(a: Audit) -> str:

@@ -87,8 +87,10 @@ class Audit:
         groups: The number of replica groups.
         lives: The number of group incarnations: one per start or restart of a group.
         accumulation: `exact` or `float`.
-        units_exactly_once: Whether each committed step includes each of its microbatches exactly once.
-        samples_exactly_once: Whether, in addition, the steps cover the samples without gap or overlap.
+        units_exactly_once: Whether each committed step includes each of its microbatches exactly once. None for an
+            unchanged loop that has violated nothing, because only its steps are observed.
+        samples_exactly_once: Whether, in addition, the steps cover the samples without gap or overlap. None if nothing
+            speaks against that, but the events don't show the position in the data.
         digests_equal: Whether all digests logged for the same step are equal. None if no digest was logged.
         final_digest: The digest after the last committed step, if one was logged.
         final_loss: The loss of the last committed step.
@@ -120,8 +122,8 @@ class Audit:
     groups: int
     lives: int
     accumulation: str
-    units_exactly_once: bool
-    samples_exactly_once: bool
+    units_exactly_once: bool | None
+    samples_exactly_once: bool | None
     digests_equal: bool | None
     final_digest: str | None
     final_loss: float | None
@@ -260,7 +262,7 @@ def _with_warm_up(result: Audit, warm_up: Audit) -> Audit:
         result,
         lives=warm_up.lives + result.lives,
         units_exactly_once=warm_up.units_exactly_once and result.units_exactly_once,
-        samples_exactly_once=warm_up.samples_exactly_once and result.samples_exactly_once,
+        samples_exactly_once=warm_up.samples_exactly_once is not False and result.samples_exactly_once,
         digests_equal=warm_up.digests_equal is not False and result.digests_equal,
         broken=(*warm_up.broken, *result.broken),
         notes=tuple(dict.fromkeys((*warm_up.notes, *result.notes))),
@@ -311,12 +313,14 @@ def _common_results(
     disruptions = find_disruptions(recorded)
     suspect = find_suspect_steps(run)
     reordering = describe_reordering(run_changes(run))
+    units_once = not violated & {"steps", "units"}
+    samples_once = units_once and "samples" not in violated and not reordering
     return {
         "groups": len({incarnation.group for incarnation in run.incarnations}),
         "lives": len(run.incarnations),
         "accumulation": "exact" if run.exact else "float",
-        "units_exactly_once": not violated & {"steps", "units"},
-        "samples_exactly_once": not (violated & {"steps", "units", "samples"} or reordering),
+        "units_exactly_once": None if units_once and not _shows_microbatches(run) else units_once,
+        "samples_exactly_once": None if samples_once and not _shows_samples(run) else samples_once,
         "goodput": _goodput(useful_s, recorded, disruptions),
         "broken": (*map(str, suspect), *(f.text for f in findings)),
         "notes": (*map(_describe_change, run_changes(run)), *reordering, *notes),
@@ -327,6 +331,18 @@ def _common_results(
         "shares": run.shares,
         **_launch_results(recorded),
     }
+
+
+def _shows_microbatches(run: RecordedRun) -> bool:
+    """Return whether the events show a step's microbatches. Each step of an unchanged loop only passes for one."""
+    return not (run.reference and "loops" in run.reference.trajectory)
+
+
+def _shows_samples(run: RecordedRun) -> bool:
+    """Return whether the events show which samples a step has used. A script's `samples` only number microbatches."""
+    if not (run.reference and run.reference.is_script):
+        return True
+    return any(commit.batches for commit in run.final_commits.values())
 
 
 def _launch_results(run: RecordedRun) -> dict[str, str]:

@@ -38,7 +38,7 @@ def launch(server: TitanServer, directory: Path, *args: str, code: int = 0, **en
 
 def audited(run_dir: Path) -> Audit:
     report = audit(read_events(run_dir))
-    assert report.broken == () and report.finished and report.samples_exactly_once
+    assert report.broken == () and report.finished and report.units_exactly_once
     return report
 
 

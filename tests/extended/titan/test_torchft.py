@@ -54,7 +54,7 @@ def run_recipe(
 
 def audited(directory: Path) -> Audit:
     report = audit(read_events(directory / "outputs/outlast"))
-    assert report.broken == () and report.finished and report.samples_exactly_once
+    assert report.broken == () and report.finished and report.units_exactly_once
     return report
 
 

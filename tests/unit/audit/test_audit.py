@@ -11,10 +11,35 @@ from fake_run import Event, FakeRun, killed_run, pick, plain_run
 from rich.console import Console
 
 from outlast.audit import Difference, Incident, audit, audit_command, compare, incident_table
-from outlast.core.events import OPEN_ENDED_STEPS
+from outlast.core.events import OPEN_ENDED_STEPS, SCRIPT_TRAINER
 from outlast.tools.docs import docs_command
 
 # --- Valid runs ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("front_end", "microbatches", "samples"),
+    [
+        ("unchanged loop", "not observed", "not observed"),
+        ("custom loop", "yes", "not observed"),
+        ("data", "yes", "yes"),
+    ],
+)
+def test_the_audit_claims_only_what_the_events_show(
+    front_end: str, microbatches: str, samples: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    events = plain_run()
+    for event in events:
+        if event["kind"] == "start":
+            event["trainer"] = SCRIPT_TRAINER
+            if front_end == "unchanged loop":
+                event["trajectory"] = {**event["trajectory"], "loops": "train.py:9"}
+        elif event["kind"] == "commit" and front_end == "data":
+            event["batches"] = [1, event["step"] - 1, event["step"]]
+    assert audit_command([write(tmp_path, events)]) == 0
+    assert re.search(
+        f"microbatch used once +{microbatches} *\neach sample used once +{samples}", capsys.readouterr().out
+    )
 
 
 def test_a_killed_run_passes_and_its_cost_is_counted() -> None:
