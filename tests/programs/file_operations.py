@@ -33,7 +33,6 @@ def perform(step: int, verb: str, name: str, num_bytes: int, is_disk_full: bool)
             case "replace":
                 with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
                     file.write(data)
-                Path(file.name).chmod(0o644)
                 Path(file.name).replace(path)
             case "unpack":  # each version has the same size and modification time
                 path.write_bytes(f"{step:3}".encode())

@@ -82,7 +82,8 @@ class CheckpointDirs:
                     marker.unlink(missing_ok=True)
                 _marker(path).touch()
         self._ranks.any(False)  # a barrier
-        yield
+        with trainer_checkpoints.writing(path):
+            yield
         self._ranks.any(False)
         self._written.add(path)
         if is_leader:

@@ -15,7 +15,6 @@ from outlast.core.run_dir import checkpoint_files
 from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.outputs.index import describe_lost
 from outlast.launch.replicas import restart_policy
 from outlast.launch.replicas.exit_notifier import ExitNotifier
 from outlast.launch.replicas.replica_pool import ReplicaPool
@@ -172,9 +171,7 @@ class LaunchEnding:
         is_late = partial(self._stop.is_late, time.monotonic() + MIN_COPY_S, AFTER_GRACE_S)
         if error := self._outputs.perform(effect, is_late):
             warning = f"warning: {error}; to copy the rest, repeat the command on this disk"
-            self._loop.log(error if error == self._outputs.model_error else warning)
+            self._loop.log(error if error == self._outputs.results_error else warning)
         elif isinstance(effect, effects.CopyOutputs):
             self._loop.log(self._outputs.summary)
-            if self._outputs.lost:
-                self._loop.log(describe_lost(self._outputs.lost))
         return error

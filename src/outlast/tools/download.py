@@ -12,7 +12,7 @@ import argparse
 import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from outlast.config.store_urls import check_store, training_location
@@ -21,7 +21,7 @@ from outlast.core.run_dir import checkpoint_files
 from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.core.store.client.remote_fs import explain_read_errors
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
-from outlast.launch.outputs.index import INDEX, describe_lost, describe_private_models
+from outlast.launch.outputs.index import INDEX, describe_lost
 from outlast.tools.runs.store_listing import StoreListing
 from outlast.utils.background import run_briefly
 from outlast.utils.messages.cli_args import Parser
@@ -84,11 +84,12 @@ def _download_outputs(store: str, listing: StoreListing, directory: Path) -> int
     """Download the files that the script wrote, report those that are missing, and return the exit code."""
     with _staging_directory(directory, store) as staging:
         num_intact, damaged = _fetch_outputs(listing, staging)
+        links = _create_links(listing.index.current_links(), staging)
     logger.info(f"downloaded {pluralize(num_intact, 'file')} to {directory}")
     if listing.predates_hashes:
         logger.info("the store has no hashes for some files, as in releases up to 0.6.0, so they weren't verified")
     names = set(listing.objects)
-    _list_left_out(listing.index.left_out_by_reason(names), store)
+    _list_left_out(listing.index.left_out_by_reason(names | links), store)
     _warn_of_aliases(listing.index.directory_aliases(names), directory)
     if not listing.is_finished:
         _report_unfinished(listing, suggests_weights=True)
@@ -106,10 +107,7 @@ def _download_outputs(store: str, listing: StoreListing, directory: Path) -> int
     if listing.index.damaged:
         problem = f"the files can't be verified, because {join_some(listing.index.damaged)} in the store is damaged"
         report_exit(escape_controls(f"{problem}: check them yourself, and then delete that record"))
-    private_models = listing.index.private_models(names, listing.rollbacks) if listing.is_finished else []
-    if private_models:
-        report_exit(escape_controls(describe_private_models(private_models)))
-    has_problem = listing.lost or listing.absent or damaged or listing.index.damaged or private_models
+    has_problem = listing.lost or listing.absent or damaged or listing.index.damaged
     return EXIT_OK if listing.is_finished and not has_problem else EXIT_FAILED
 
 
@@ -176,6 +174,22 @@ def _fetch_outputs(listing: StoreListing, directory: Path) -> tuple[int, list[st
 
     damaged = listing.fetch(names, directory, move)
     return len(names) - len(damaged), damaged
+
+
+def _create_links(targets: Mapping[str, str], directory: Path) -> set[str]:
+    """Create those of a run's links that lead to something in a download, and return their names."""
+    root = directory.resolve()
+    created = set[str]()
+    for name, target in sorted(targets.items()):
+        with suppress(OSError, ValueError):  # a file has that name, or the system has no links
+            # A store's names are untrusted.
+            path = (root / name).resolve()
+            source = (root / target).resolve(strict=True)
+            if root in path.parents and root in source.parents:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.symlink_to(source.relative_to(path.parent, walk_up=True), source.is_dir())
+                created.add(name)
+    return created
 
 
 def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, directory: Path) -> str:

@@ -51,6 +51,17 @@ def is_user_module(name: object) -> bool:
     return "/site-packages/" not in file and not (file and is_installed(Path(file).absolute()))
 
 
+def calling_module(skipped: str) -> str:
+    """Return the module whose call has led to a hook in another one, through the standard library's wrappers."""
+    frame = sys._getframe(1)
+    while frame.f_back:
+        name = str(frame.f_globals.get("__name__"))
+        if name != skipped and name.partition(".")[0] not in ("os", "pathlib", "shutil", "subprocess"):
+            break
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__"))
+
+
 def _is_library(module: str) -> bool:
     return module.partition(".")[0] in _LIBRARIES
 

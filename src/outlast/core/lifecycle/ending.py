@@ -11,8 +11,7 @@ The stages are generators without I/O, so the tests' simulator drives the same c
 
 Unless checkpoints are disabled, they keep these invariants:
 
-- A launch exits with 0 only if the groups agree on the last step, and its checkpoint and the outputs are stored.
-  Only a file that a lost host never uploaded may be missing, which a warning says.
+- A launch exits with 0 only if the groups agree on the last step, and its checkpoint and the results are stored.
 - A launch exits with 143 only if the store has the last commit, or a group that keeps training does. Without a store,
   the run directory takes its place.
 - The store is marked as finished last of all.

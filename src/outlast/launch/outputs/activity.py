@@ -7,12 +7,10 @@ takes a file for the program's only if it has changed during such an `Activity`.
 import functools
 import os
 import subprocess
-import sys
 import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from types import FrameType
 from typing import Any, NamedTuple
 
 from outlast.config.context.launch_context import launch_context
@@ -21,7 +19,7 @@ from outlast.launch.outputs.records import Activity
 from outlast.launch.outputs.restarts.observer import is_loader_worker
 from outlast.launch.outputs.selection import MAX_CREDENTIAL_BYTES
 from outlast.utils.files.own_writes import is_own_write, own_writes
-from outlast.utils.user_sources import is_user_module
+from outlast.utils.user_sources import calling_module, is_user_module
 
 
 class _Child(NamedTuple):
@@ -53,7 +51,7 @@ class ActivityWatcher:
             began_ns = time.time_ns()
             start_child(process, *args, **kwargs)
             if _may_write_results():
-                self._children[process.pid] = _Child(_begin(began_ns), _is_called_by_script(sys._getframe(1)))
+                self._children[process.pid] = _Child(_begin(began_ns), is_user_module(calling_module(__name__)))
 
         @functools.wraps(wait_for_child)
         def wait(process: Any, *args: Any, **kwargs: Any) -> int:
@@ -125,13 +123,9 @@ def _note(activity: Activity) -> None:
 
 def _may_write_results() -> bool:
     """Return whether a child that starts now may do so. One that decodes a loader's samples doesn't."""
-    return launch_context.has_begun and not (is_own_write() or is_loader_worker())
-
-
-def _is_called_by_script(frame: FrameType) -> bool:
-    while frame.f_back and frame.f_globals.get("__name__") in ("os", "subprocess"):
-        frame = frame.f_back
-    return is_user_module(frame.f_globals.get("__name__"))
+    if not launch_context.has_begun or is_own_write() or is_loader_worker():
+        return False
+    return not calling_module(__name__).startswith("outlast.")  # such as the store's helper
 
 
 def _is_running(pid: int) -> bool:

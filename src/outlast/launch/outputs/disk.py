@@ -91,7 +91,12 @@ def _read(journal: Journal, history: History, paths: Collection[str]) -> Disk:
     private_dirs = {*filter(_is_private_dir, own_dirs)}
     found = (_describe(path, namer.name_of(path), path in history.logs) for path in sorted(paths))
     files = [file._replace(is_private=True) if root_of(file.path, private_dirs) else file for file in found if file]
+    files = [_with_target(file, namer) if file.is_link else file for file in files]
     return Disk(files, caches=tagged_caches(journal, parents), shared_dirs=shared)
+
+
+def _with_target(link: LocalFile, namer: Namer) -> LocalFile:
+    return link._replace(target=namer.name_of(os.path.realpath(link.path)))
 
 
 def _is_private_dir(path: str) -> bool:

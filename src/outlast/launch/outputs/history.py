@@ -12,6 +12,7 @@ from typing import Self
 from outlast.launch.outputs.names import parent_of, root_of
 from outlast.launch.outputs.records import (
     NO_POINT,
+    Abandoned,
     Activity,
     Arrived,
     Capture,
@@ -143,6 +144,8 @@ class History:
     models: set[str] = field(default_factory=set)
     unique_files: set[str] = field(default_factory=set)
     """The written files whose paths `tempfile` has chosen."""
+    renamed: set[str] = field(default_factory=set)
+    """Those that training has moved into place from such a path."""
     saved_ns: dict[str, int] = field(default_factory=dict)
     """Each of the `tensor_files` -> when it was last saved."""
     first_steps: dict[str, int] = field(default_factory=dict)
@@ -185,6 +188,7 @@ class History:
     """A training and a callback -> their best checkpoint."""
     ever_best: set[str] = field(default_factory=set)
     irreplaceable: set[str] = field(default_factory=set)
+    additions: set[str] = field(default_factory=set)
 
     transfers: dict[str, Transfer] = field(default_factory=dict)
     """The last one of each name."""
@@ -192,6 +196,7 @@ class History:
     downloaded_s: dict[str, float] = field(default_factory=dict)
     log_transfers: dict[str, LogTransfer] = field(default_factory=dict)
     removals: dict[str, Removal] = field(default_factory=dict)
+    abandoned_s: dict[str, float] = field(default_factory=dict)
     indexed_s: float = 0.0
 
     @classmethod
@@ -263,6 +268,8 @@ class History:
                 self._add_transfer(record)
             case LogTransfer():
                 self.log_transfers[record.name] = record
+            case Abandoned():
+                self.abandoned_s[record.name] = record.time_s
             case Removal():
                 self.removals[record.name] = record
 
@@ -273,6 +280,8 @@ class History:
             self.owned.add(write.path)
         if write.is_unique:
             self.unique_files.add(write.path)
+        if write.kind == "renamed":
+            self.renamed.add(write.path)
         if write.kind == "log":
             self.logs.add(write.path)
         if write.kind in ("tensors", "model"):
@@ -309,6 +318,8 @@ class History:
                 self.ever_best.add(checkpoint.path)
             case "irreplaceable":
                 self.irreplaceable.add(checkpoint.path)
+            case "addition":
+                self.additions.add(checkpoint.path)
             case "lost best" | "lost last":
                 self.launch.lost[checkpoint.path] = checkpoint
 

@@ -28,7 +28,7 @@ from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import FINISHED, OUTSIDE, upwards
 from outlast.launch.outputs.records import NO_POINT, Indexed, OutputVersion, Point, Sources
-from outlast.launch.outputs.selection import PrivateResult, Reason, Selection
+from outlast.launch.outputs.selection import Reason, Selection
 from outlast.utils.files import bounded_json
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.startup_notices import StartupNotice
@@ -56,8 +56,10 @@ class OutputIndex:
         left_out: Name -> why a host hasn't uploaded that file or directory; see `selection.Reason`.
         published: Each launch that has completed the run and stored its results, oldest first. Releases up to 0.5.0
             recorded neither this nor `left_out`.
-        saved_tensors: The `Selection.saved_tensors` of all hosts. The program may have deleted some since.
-        private_results: Name -> what each host has under it in `Selection.private_results`.
+        abandoned_s: Name -> the `time_s` of an awaited version that the run no longer needs; see `records.Abandoned`.
+        for_resume: The `Selection.for_resume` of all hosts.
+        additions: Their `Selection.additions`.
+        links: Name -> the time at which the newest link of that name was made, and the name of its target.
         damaged: The hosts' files that can't be parsed.
     """
 
@@ -72,8 +74,10 @@ class OutputIndex:
     working_dirs: dict[str, set[PurePosixPath]] = field(default_factory=lambda: defaultdict(set))
     left_out: dict[str, str] = field(default_factory=dict)
     published: list[Sources] = field(default_factory=list)
-    saved_tensors: set[str] = field(default_factory=set)
-    private_results: dict[str, list[PrivateResult]] = field(default_factory=lambda: defaultdict(list))
+    abandoned_s: dict[str, float] = field(default_factory=dict)
+    for_resume: set[str] = field(default_factory=set)
+    additions: set[str] = field(default_factory=set)
+    links: dict[str, tuple[float, str]] = field(default_factory=dict)
     damaged: list[str] = field(default_factory=list)
 
     @classmethod
@@ -122,9 +126,12 @@ class OutputIndex:
         self.taken_over_s = max(self.taken_over_s, host.get("taken_over_s", 0.0))
         for reason, names in host.get("left_out", {}).items():
             self.left_out |= {str(name): str(reason) for name in names}
-        self.saved_tensors.update(host.get("saved_tensors", ()))
-        for name, (fields, is_from_training) in host.get("private_results", {}).items():
-            self.private_results[name].append(PrivateResult(OutputVersion(*fields), bool(is_from_training)))
+        for name, time_s in host.get("abandoned", {}).items():
+            self.abandoned_s[name] = max(self.abandoned_s.get(name, 0.0), time_s)
+        self.for_resume.update(host.get("for_resume", ()))
+        self.additions.update(host.get("additions", ()))
+        for name, (time_s, target) in host.get("links", {}).items():
+            self.links[name] = max(self.links.get(name, (0.0, "")), (float(time_s), str(target)))
         for each in host.get("published", ()):
             command = dict(each["arguments"]), [*each["allow_change"]]
             self.published.append(Sources(dict(each["hashes"]), *command, float(each["published_s"])))
@@ -143,7 +150,10 @@ class OutputIndex:
 
     def deletion_time(self, name: str) -> float:
         """Return the last Unix time at which an output or its directory was listed as deleted, or 0."""
-        return max((self.deleted_at.get(each, 0.0) for each in upwards(name)), default=0.0)
+        deleted = [each for each in upwards(name) if each in self.deleted_at]
+        if name in self.additions:  # it stays when the store drops the rest of a former best checkpoint
+            deleted = [each for each in deleted if self.deleted_in[each] != NO_POINT]
+        return max((self.deleted_at[each] for each in deleted), default=0.0)
 
     def deletion_point(self, name: str) -> Point:
         """Return the point of the run at which the program has made that deletion, or `NO_POINT`."""
@@ -165,7 +175,7 @@ class OutputIndex:
         """Return the outputs that were written before a step, and whose newest version has never reached the store."""
         found = list[str]()
         for name, version in sorted(self.awaited.items()):
-            settled_at = max(self.upload_time(name), self.deletion_time(name))
+            settled_at = max(self.upload_time(name), self.deletion_time(name), self.abandoned_s.get(name, 0.0))
             if version.step < before_step and version.time_s > settled_at and not version.discarded_by(rollbacks):
                 found.append(name)
         return found
@@ -188,30 +198,9 @@ class OutputIndex:
         absent = {name for name in self.left_out.keys() - stored if not self.is_deleted(name)}
         return by_reason({name: self.left_out[name] for name in absent if self.left_out[name] != Reason.RESUME})
 
-    def private_models(self, names: Collection[str], rollbacks: Collection[Rollback]) -> list[str]:
-        """Return the files that may be a finished run's only saved model, and that their mode keeps from the store.
-
-        Args:
-            names: The outputs in the store.
-            rollbacks: The run's rollbacks.
-        """
-        if any(name in names and not self.is_deleted(name) for name in self.saved_tensors):
-            return []
-        return [
-            name
-            for name, results in sorted(self.private_results.items())
-            if not all(each.version.discarded_by(rollbacks) or self._is_superseded(name, each) for each in results)
-        ]
-
-    def _is_superseded(self, name: str, result: PrivateResult) -> bool:
-        """Return whether a private result has since been stored, deleted, or left behind by the code after training."""
-        version = result.version
-        if (stored := self.stored(name)) and stored.mtime_ns >= version.mtime_ns:
-            return True
-        if max(self.upload_time(name), self.deletion_time(name)) >= version.mtime_ns / 1e9:
-            return True
-        # A later launch on another disk has run that code again. If it has written the file too, it lists its own.
-        return not result.is_from_training and any(each.published_s > version.time_s for each in self.published)
+    def current_links(self) -> dict[str, str]:
+        """Return the name of each link that the program hasn't deleted -> that of its target."""
+        return {name: target for name, (time_s, target) in self.links.items() if time_s > self.deletion_time(name)}
 
     def directory_aliases(self, names: Iterable[str]) -> list[list[str]]:
         """Return the names of each directory on disk that hosts with different working directories have named apart.
@@ -260,15 +249,6 @@ def describe_lost(names: list[str]) -> str:
     return StartupNotice("missing_outputs", message)
 
 
-def describe_private_models(names: list[str]) -> str:
-    """Return the error about the files of `OutputIndex.private_models`."""
-    return (
-        f"the store lacks {join_some(names)}, which may be the only saved model, because only the owner can read it "
-        "or its directory: let the script `os.chmod` it, or do that on its host if training wrote it, and repeat the "
-        "launch; `outlast download --weights` fetches the last checkpoint's weights"
-    )
-
-
 def time_after(earlier_s: float) -> float:
     """Return the Unix time, but at least one after an earlier event's, which may be by a clock that is ahead."""
     return max(time.time(), math.nextafter(earlier_s, math.inf))
@@ -304,10 +284,10 @@ def write_index(
         "deleted_in": {name: [each.training, each.step] for name, each in history.removals.items()},
         "taken_over_s": history.launch.takeover.time_s if history.launch.takeover else 0.0,
         "left_out": by_reason(selection.left_out),
-        "saved_tensors": sorted(selection.saved_tensors),
-        "private_results": {
-            name: [each.version.to_list(), each.is_from_training] for name, each in selection.private_results.items()
-        },
+        "abandoned": history.abandoned_s,
+        "for_resume": sorted(selection.for_resume),
+        "additions": sorted(selection.additions),
+        "links": {name: [link.ctime_ns / 1e9, link.target] for name, link in selection.links.items()},
         "published": [vars(sources) for sources in history.published],
     }
     if any(contents.values()):

@@ -82,7 +82,7 @@ class OutputVersion:
 
 # What the program does ---------------------------------------------------------------------------
 
-WriteKind = Literal["file", "log", "tensors", "model"]
+WriteKind = Literal["file", "log", "tensors", "model", "renamed"]
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class Write:
     Attributes:
         path: The file.
         kind: A "log" is opened for appending. A "model" is a module, its state dict or a safetensors file, and
-            "tensors" is anything else that `torch.save` writes.
+            "tensors" is anything else that `torch.save` writes. A "renamed" file has the mode that `tempfile` gave it.
         in_training: Whether training has begun in that process. Releases up to 0.5.0 didn't record that.
         replaces: Whether none of the file's earlier contents remain.
         time_ns: When tensors or a model are saved, which makes each save a new record.
@@ -166,14 +166,14 @@ class Checkpoint:
         kind: The trainer could resume from a "resumable" one, and one that has "only weights" is a result. The "best"
             one replaces the previous one of its training and callback, and is "irreplaceable" if no other host could
             rebuild it. The "lost" kinds say that this launch has ended training without a file of the best checkpoint
-            or, if there is none, of the last one.
+            or, if there is none, of the last one. An "addition" is a file that the script has put into a checkpoint.
         step: The step of a resumable checkpoint. Releases up to 0.4.0 didn't record it.
         training: The number of the program's training, for a best or lost checkpoint.
         callback: The key of the callback that names a best checkpoint, if the trainer has such callbacks.
     """
 
     path: str
-    kind: Literal["resumable", "only weights", "best", "irreplaceable", "lost best", "lost last"]
+    kind: Literal["resumable", "only weights", "best", "irreplaceable", "lost best", "lost last", "addition"]
     step: int | None = None
     training: int = 1
     callback: str = ""
@@ -462,6 +462,14 @@ class Removal:
 
 
 @dataclass(frozen=True)
+class Abandoned:
+    """The run has gone back to before an awaited version with this `OutputVersion.time_s` was written."""
+
+    name: str
+    time_s: float
+
+
+@dataclass(frozen=True)
 class Indexed:
     """The index lists this host's uploads up to the one with this `OutputVersion.time_s`."""
 
@@ -472,7 +480,7 @@ Record = (
     (Write | Delete | Directory | Checkpoint | Finding | Role | Rename | Activity)
     | (Finished | FilesStored | Arrived)
     | (Launch | Preparation | Start | Trained | Step | Capture | Leader | Takeover | Overtaken | Sources)
-    | (Transfer | LogTransfer | Removal | Indexed)
+    | (Transfer | LogTransfer | Removal | Abandoned | Indexed)
 )
 _TYPES = {each.__name__: each for each in get_args(Record)}
 _NESTED = {"version": FileVersion, "uploaded": OutputVersion}
@@ -505,7 +513,7 @@ def key_of(record: Record) -> Hashable:
             return Sources, record.published_s, record.rank
         case Transfer():
             return Transfer, record.name, record.uploaded is None, record.downloaded_s is None
-        case LogTransfer() | Removal():
+        case LogTransfer() | Removal() | Abandoned():
             return type(record), record.name
         case _:
             return record

@@ -43,7 +43,9 @@ class SavedModels:
 def _is_irreplaceable(path: str, history: History) -> bool:
     """Return whether a saved file is no part of a trainer's checkpoint that outlast can do without or rebuild."""
     checkpoint = root_of(path, history.checkpoints)
-    return checkpoint is None or checkpoint in history.only_weights or checkpoint in history.irreplaceable
+    if checkpoint is None or path in history.additions:
+        return True
+    return checkpoint in history.only_weights or checkpoint in history.irreplaceable
 
 
 def _is_stored(file: LocalFile, history: History) -> bool:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.names import parent_of, root_of, temporary_root, upwards
-from outlast.launch.outputs.records import FileVersion, OutputVersion
+from outlast.launch.outputs.records import FileVersion
 
 INCOMPLETE_PREFIX = "_begun-"
 """The prefix of a marker that exists while transformers writes a checkpoint. `push_to_hub` skips a leading `_`."""
@@ -53,6 +53,7 @@ class LocalFile(NamedTuple):
         is_log: Whether it is opened for appending.
         is_link: Whether it is a symbolic link.
         is_private: Whether only its owner has access to it, or to a directory of the program's above it.
+        target: The name of the file or directory to which a link leads.
     """
 
     path: str
@@ -62,20 +63,7 @@ class LocalFile(NamedTuple):
     is_log: bool = False
     is_link: bool = False
     is_private: bool = False
-
-
-class PrivateResult(NamedTuple):
-    """A result that only its mode keeps from the store, and that is too large for a credential.
-
-    It may be the model, such as a pickle from `tempfile`.
-
-    Attributes:
-        version: Its `time_s` is the last time at which the file is known to have been current.
-        is_from_training: Whether the run has continued after it, or may on another host, so that no retry writes it.
-    """
-
-    version: OutputVersion
-    is_from_training: bool
+    target: str = ""
 
 
 @dataclass(frozen=True)
@@ -106,18 +94,20 @@ class Selection:
     Attributes:
         outputs: The files that belong there.
         prepared: Those of them that are from before training, other than logs.
-        lost: The files of the best or only model, if this host has ended training without them.
+        for_resume: Those of them that only a trainer needs, in order to resume.
+        additions: Those of them that the script has put into a trainer's checkpoints.
+        links: The symbolic links among the results, which the index holds in place of files.
+        lost: The results in a trainer's checkpoints without which this host has ended training.
         left_out: The other files and directories.
-        saved_tensors: The present and uploaded outputs with tensors from training, or in a trainer's checkpoint.
-        private_results: The results that may be the model, and that only their mode keeps from the store.
     """
 
     outputs: dict[str, LocalFile]
     prepared: set[str]
+    for_resume: set[str]
+    additions: set[str]
+    links: dict[str, LocalFile]
     lost: set[str]
     left_out: dict[str, Reason]
-    saved_tensors: set[str]
-    private_results: dict[str, PrivateResult]
 
 
 def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> Selection:
@@ -140,19 +130,16 @@ def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> S
     left_out |= {disk.names[path]: Reason.RESUME for path in former_best if path in disk.names}
     left_out |= {disk.names[path]: Reason.CACHE for path in (*history.caches, *caches.values()) if path in disk.names}
     lost = {path: disk.names[path] for path in history.launch.lost if path in disk.names}
-    left_out |= {name: Reason.LOST for path, name in lost.items() if not rules.is_indispensable(path)}
-
-    stored = outputs.keys() | history.uploaded.keys()
+    left_out |= {name: Reason.LOST for path, name in lost.items() if not rules.is_lost_result(path)}
 
     return Selection(
         outputs=outputs,
         prepared={name for name, file in outputs.items() if file.path in rules.prepared and not file.is_log},
-        lost={name for path, name in lost.items() if rules.is_indispensable(path)},
+        for_resume={name for name, file in outputs.items() if rules.is_for_resume(file)},
+        additions={name for name, file in outputs.items() if file.path in history.additions},
+        links={file.name: file for file in written if file.is_link and file.path not in rules.prepared},
+        lost={name for path, name in lost.items() if rules.is_lost_result(path)},
         left_out=_shortened({name: reason for name, reason in left_out.items() if name not in outputs}),
-        saved_tensors={file.name for file in written if file.path in rules.saved_tensors and file.name in stored},
-        private_results={
-            each.name: _private_result(each, history) for each in written if rules.is_private_result(each)
-        },
     )
 
 
@@ -171,14 +158,14 @@ class _Rules:
         ordinary = (file for file in written if not self._checkpoint_of[file.path])
         self.prepared = {file.path for file in ordinary if _is_prepared(file, history, started_ns)}
         """The paths of the files that are from before training."""
-        self._private = {file.path for file in written if _is_private(file, history)}
+        self._private = {file.path for file in written if self._is_private(file)}
         trained = {file.path for file in written if not file.is_link} - self.prepared - self._foreign - self._private
         checkpoints = {checkpoint for path in trained if (checkpoint := self._checkpoint_of[path])}
         results = {path for path in trained if not self._checkpoint_of[path]}
         self._has_saved_model = not history.models.isdisjoint(results)
-        self.saved_tensors = (results & history.tensor_files) | (trained - results)
-        """The paths of the tensor files from training, and of the files in the trainer's checkpoints."""
         self._last = _last_checkpoints(history, checkpoints) if is_finished else set[str]()
+        # Until the end, a link such as Lightning's `last.ckpt` moves on to each new checkpoint.
+        self._linked = {file.target for file in written if file.is_link} if is_finished else set[str]()
 
         directories = {*map(parent_of, results | checkpoints)}
         shared = {*disk.shared_dirs}
@@ -190,27 +177,31 @@ class _Rules:
         """Return why a file doesn't belong in the store, or None if it does."""
         if file.is_link:
             return Reason.LINK
-        if _UNSTORABLE.search(file.name):
-            return Reason.NAME
         if file.path in self._foreign:
             return Reason.FOREIGN
         if self._history.launch.final.get(file.path, file.version) != file.version:
             return Reason.UNOBSERVED
-        if (checkpoint := self._checkpoint_of[file.path]) and not self._is_result(file.path, checkpoint):
+        if self.is_for_resume(file) and not self._history.last_start.uploads_all:
             return Reason.RESUME
         if temporary_root(file.path) and (file.path in self._private or file.path in self.prepared):
             return Reason.CACHE
         if file.path in self._private:
             return Reason.PRIVATE if file.path in self.prepared else Reason.OWNER_ONLY
-        return Reason.PREPARED if file.path in self.prepared and not self._belongs_to_result(file) else None
+        if file.path in self.prepared and not self._belongs_to_result(file):
+            return Reason.PREPARED
+        return Reason.NAME if _UNSTORABLE.search(file.name) else None
 
-    def _is_result(self, path: str, checkpoint: str) -> bool:
-        """Return whether a file of a trainer's checkpoint serves for more than resuming."""
-        if self._history.last_start.uploads_all or checkpoint in self._history.only_weights:
-            return True
+    def is_for_resume(self, file: LocalFile) -> bool:
+        """Return whether a file is in a trainer's checkpoint, and serves only for resuming."""
+        checkpoint = self._checkpoint_of.get(file.path)
+        if not checkpoint or checkpoint in self._history.only_weights or file.path in self._history.additions:
+            return False
         if checkpoint in self._last and not self._has_saved_model:
-            return True
-        return (checkpoint in self._last or checkpoint in self._best) and _is_part_of_model(path, checkpoint)
+            return False
+        checkpoint_name = file.name.removesuffix(file.path.removeprefix(checkpoint))
+        is_linked = file.name in self._linked or checkpoint_name in self._linked
+        is_wanted = checkpoint in self._last or checkpoint in self._best or is_linked
+        return not (is_wanted and _is_part_of_model(file.path, checkpoint))
 
     def _belongs_to_result(self, file: LocalFile) -> bool:
         """Return whether a file from before training is needed too, as a tokenizer beside the model is."""
@@ -218,14 +209,19 @@ class _Rules:
             return True
         return parent_of(file.path) in self._dirs_beside_results or bool(root_of(file.path, self._result_dirs))
 
-    def is_private_result(self, file: LocalFile) -> bool:
-        """Return whether a file is a `PrivateResult`."""
-        if file.path in self._history.unique_files and not (self._is_finished or self._history.published):
-            return False  # the program may yet rename or delete it, which no other host could do under that name
-        return file.version.num_bytes > MAX_CREDENTIAL_BYTES and self.reason_to_leave_out(file) is Reason.OWNER_ONLY
+    def _is_private(self, file: LocalFile) -> bool:
+        """Return whether a file's mode keeps it on this host. safetensors and `tempfile` give that to every file."""
+        history = self._history
+        if not file.is_private or file.path in history.tensor_files or file.path in history.renamed:
+            return False
+        if file.version in (history.adopted.get(file.path), history.sent(file.name)):
+            return False
+        # The program is about to rename such a file, or to delete it.
+        is_transient = file.path in history.unique_files and not (self._is_finished or temporary_root(file.path))
+        return file.version.num_bytes <= MAX_CREDENTIAL_BYTES or file.path in self.prepared or is_transient
 
-    def is_indispensable(self, lost_path: str) -> bool:
-        """Return whether a lost file is part of the best model, or of the only one."""
+    def is_lost_result(self, lost_path: str) -> bool:
+        """Return whether a lost checkpoint is a result. The last one isn't if the script saves a model itself."""
         lost = self._history.launch.lost[lost_path]
         is_last_training = lost.training == max((start.training for start in self._history.starts), default=1)
         return lost.kind == "lost best" or (self._is_finished and is_last_training and not self._has_saved_model)
@@ -247,24 +243,6 @@ def _caches_of(files: Sequence[LocalFile], history: History, disk: Disk) -> dict
     roots = {*disk.caches, *model_dirs}
     innermost = {file.path: root_of(file.path, roots) for file in files if parent_of(file.path) not in model_dirs}
     return {path: root for path, root in innermost.items() if root and root in disk.caches}
-
-
-def _is_private(file: LocalFile, history: History) -> bool:
-    """Return whether a file's mode keeps it on this host. safetensors gives that mode to every file."""
-    is_exempt = file.path in history.tensor_files or history.adopted.get(file.path) == file.version
-    if temporary_root(file.path):  # whose mode `tempfile` has chosen
-        is_exempt = is_exempt or file.version.num_bytes > MAX_CREDENTIAL_BYTES
-    return file.is_private and not is_exempt and history.sent(file.name) != file.version
-
-
-def _private_result(file: LocalFile, history: History) -> PrivateResult:
-    noted = history.step_before(file.ctime_ns)
-    time_s = max([file.version.mtime_ns / 1e9, *(sources.published_s for sources in history.published)])
-    # The last checkpoint may repeat the step of a periodic one. So does a resume, but that hasn't led any step.
-    precedes_step = any(each.step > noted.step or each.has_led for each in history.steps_since(file.ctime_ns))
-    peers_may_continue = history.last_start.has_other_hosts and not history.launch.trained_ns
-    version = OutputVersion(time_s, noted.step, noted.rollbacks, *file.version)
-    return PrivateResult(version, is_from_training=precedes_step or peers_may_continue)
 
 
 def _is_prepared(file: LocalFile, history: History, started_ns: int) -> bool:
@@ -302,13 +280,6 @@ def _last_checkpoints(history: History, existing: Collection[str]) -> set[str]:
 def _is_part_of_model(path: str, checkpoint: str) -> bool:
     entry = path.removeprefix(checkpoint).removeprefix("/").partition("/")[0]  # empty if the checkpoint is one file
     return not any(fnmatch(entry, pattern) for pattern in (".*", *_TRAINING_STATE))
-
-
-def is_in_lost_model(path: str, history: History) -> bool:
-    """Return whether a file is part of the best or only model, and this host has ended training without that."""
-    files = {*history.launch.lost}
-    checkpoint = root_of(path, files | ({*history.best.values()} & {*map(parent_of, files)}))
-    return checkpoint is not None and _is_part_of_model(path, checkpoint)
 
 
 def _shortened(left_out: Mapping[str, Reason]) -> dict[str, Reason]:

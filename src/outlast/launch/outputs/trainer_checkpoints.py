@@ -2,11 +2,31 @@
 
 import glob
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from outlast.launch.outputs.disk import files_in, has_foreign_file
 from outlast.launch.outputs.journal import Journal, note
+from outlast.launch.outputs.names import root_of
 from outlast.launch.outputs.records import Checkpoint, Directory, Finding, version_of
+
+_completed = set[str]()
+"""The checkpoints that this process's trainer has written."""
+
+
+@contextmanager
+def writing(path: str | Path) -> Iterator[None]:
+    """Context manager in which a trainer writes a checkpoint's directory. What goes there later is the script's."""
+    _completed.discard(_absolute(path))
+    yield
+    _completed.add(_absolute(path))
+
+
+def on_write(path: str) -> None:
+    """Record a file as a result if the script is about to add it to a checkpoint, as a callback may."""
+    if root_of(path, _completed):
+        note(Checkpoint(path, "addition"))
 
 
 def note_location(directory: str | Path, pattern: str) -> None:

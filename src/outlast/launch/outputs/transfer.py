@@ -322,7 +322,7 @@ class FileUploader:
 
     def _deletion_point(self, name: str, survey: _Survey, index: OutputIndex, is_finished: bool) -> Point | None:
         """Return when the program has deleted a stored file, `NO_POINT` if it isn't needed anyway, or else None."""
-        if root_of(name, survey.former_best):
+        if root_of(name, survey.former_best) and name not in index.additions:
             return NO_POINT
         version = index.stored(name)
         if (root := root_of(name, survey.emptied)) and not survey.emptied[root].precedes(version):
@@ -367,8 +367,7 @@ def _replacements(uploads: list[LocalFile], stored: Collection[str], index: Outp
 def _index_contents(survey: _Survey) -> object:
     """Return a value that changes if a host's file in the index has to, apart from awaited and deleted files."""
     history, selection = survey.history, survey.selection
-    private = {name: each.version.step for name, each in selection.private_results.items() if each.is_from_training}
-    return history.uploaded, history.launch.takeover, selection.left_out, selection.lost, private
+    return history.uploaded, history.launch.takeover, selection.left_out, selection.lost, selection.links
 
 
 @dataclass

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import get_args
 
 from outlast.core.events import rollback_log
-from outlast.core.events.rollback_log import Rollback
 from outlast.core.lifecycle import effects
 from outlast.core.lifecycle.effects import drive
 from outlast.core.lifecycle.ending import store_outputs
@@ -27,17 +26,17 @@ from outlast.launch.outputs.disk import describe_file
 from outlast.launch.outputs.finished import differs_from_results, finishing_launches, is_edited
 from outlast.launch.outputs.finished import is_finished as is_store_finished
 from outlast.launch.outputs.hooks import lost_outputs
-from outlast.launch.outputs.index import OutputIndex, by_reason, describe_private_models
+from outlast.launch.outputs.index import OutputIndex, by_reason, describe_lost
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
-from outlast.launch.outputs.names import FINISHED, LOGS, path_of, upwards
+from outlast.launch.outputs.names import FINISHED, LOGS, is_run_file, path_of, upwards
 from outlast.launch.outputs.prefetch import discard_prefetched, prefetch
 from outlast.launch.outputs.records import OutputVersion, Overtaken, Sources, Transfer, version_of
 from outlast.launch.outputs.restarts.manifest import Manifests
 from outlast.launch.outputs.restarts.storage import FileStorage
 from outlast.launch.outputs.restarts.stored_versions import upload_manifests
 from outlast.launch.outputs.restore import FileRestorer
-from outlast.launch.outputs.selection import UNEXPECTED, Selection, is_in_lost_model
+from outlast.launch.outputs.selection import UNEXPECTED, Reason, Selection
 from outlast.launch.outputs.transfer import FileUploader, is_sent
 from outlast.launch.outputs.upkeep import open_journal
 from outlast.utils.background import run_briefly, run_cancellable
@@ -72,16 +71,16 @@ class OutputCopier:
         has_waited: Set it if the groups were stopped while another launch trained the run.
         end: In a pool, knows whether another host has finished the run.
         summary: A line about the last copy, once that has succeeded.
-        lost: The outputs of a finished run whose newest version another host has failed to upload.
-        model_error: The error if the store lacks the run's best or only model, or "".
+        results_error: The error if the store lacks a result of the finished run, or "".
     """
 
     def __init__(self, journal: Journal, log: Callable[[str], object]) -> None:
         self.journal = journal
         self.is_paused = self.has_waited = False
         self.end: EndWatcher | None = None
-        self.summary = self.model_error = ""
-        self.lost = list[str]()
+        self.summary = self.results_error = ""
+        self._last_selection: Selection | None = None
+        self._log = log
         self._address = f"{journal.store}/outputs"
         self._uploader = FileUploader(journal, log)
         self._lock = threading.Lock()
@@ -93,7 +92,7 @@ class OutputCopier:
         if (file := describe_file(journal.file)) and file.is_private:
             log(
                 "warning: new files here are readable only by their owner, so the store gets none of the script's "
-                "files except for its tensors; run `umask 022` before the launch"
+                "small files except for its tensors; run `umask 022` before the launch"
             )
         threading.Thread(target=self._answer_requests, name="output requests", daemon=True).start()
         threading.Thread(target=self._copy_periodically, name="outputs", daemon=True).start()
@@ -129,7 +128,7 @@ class OutputCopier:
             )
         except Exception as e:  # each driver has its own types
             return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
-        return self.model_error if isinstance(effect, effects.Publish) else ""
+        return self.results_error if isinstance(effect, effects.Publish) else ""
 
     def _answer_requests(self) -> None:
         while True:
@@ -293,14 +292,7 @@ class OutputCopier:
         self.summary = f"copied {pluralize(len(selection.outputs), 'file')} to {self._address}"
         if history.leads:
             self.summary += self._describe_unexpected(selection, index)
-        if is_finished and history.leads:
-            self.lost = lost_outputs(journal, index, math.inf)
-            if names := [name for name in self.lost if is_in_lost_model(str(path_of(journal, name)), history)]:
-                self.model_error = (
-                    f"the run's best or only saved model was lost with a host ({join_some(names)}): fetch a "
-                    "checkpoint's weights with `outlast download --weights`, or repeat the step that saved the model "
-                    "with an earlier --checkpoint.load_step"
-                )
+            self._last_selection = selection
 
     def _copy_everything(self, is_finished: bool) -> Selection:
         """Search all of the program's directories, and copy. After a stop, the known files don't wait for that."""
@@ -345,14 +337,32 @@ class OutputCopier:
         journal.note(Transfer(f"{FINISHED}{step}", None, uploaded=marker))
         self._uploader.update_index(is_finished=True)
         RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
-        if (history.leads or history.launch.is_superseded) and not self.model_error:
-            self._check_private_models(rollbacks)
+        if history.leads or history.launch.is_superseded:
+            self._check_results()
 
-    def _check_private_models(self, rollbacks: list[Rollback]) -> None:
-        """Set `model_error` if only its mode may have kept the model from the store of a finished run."""
+    def _check_results(self) -> None:
+        """Set `results_error` if the store of a finished run lacks a result."""
         index = OutputIndex.read(self.journal.store)
-        if index.private_results and (names := index.private_models(RemoteFS(self._address).files(), rollbacks)):
-            self.model_error = describe_private_models(names)
+        lost = lost_outputs(self.journal, index, math.inf)
+        dispensable = index.for_resume | {*filter(is_run_file, lost)}
+        unstorable = list[str]()
+        if self._last_selection:
+            dispensable -= self._last_selection.lost  # only the end shows that a checkpoint has the only model
+            unstorable = by_reason(self._last_selection.left_out).get(Reason.NAME, [])
+        results = [name for name in lost if name not in dispensable]
+        if results:
+            self.results_error = (
+                f"the store lacks the last version of {join_some(results)}, which was lost with a host: fetch a "
+                "checkpoint's weights with `outlast download --weights`, or repeat the step that saved it with an "
+                "earlier --checkpoint.load_step"
+            )
+        elif unstorable:
+            self.results_error = (
+                f"the store lacks {join_some([*map(ascii, unstorable)])}: expected a name in UTF-8 without "
+                "control characters; copy it from this host, and correct the script"
+            )
+        elif lost:
+            self._log(describe_lost(lost))
 
     def _note_publication(self, sources: Sources, has_trained: bool) -> None:
         """Record that this launch's code has written the results, and so supersedes the code that trained the run."""

@@ -65,22 +65,20 @@ for x in torch.utils.data.DataLoader(torch.randn(8, 200), batch_size=2):
         pickle.dump(model.weight.detach().numpy(), file)
     os.replace(file.name, "model.pkl")
 """
-FINAL_PICKLE = """
-import os, pickle, torch, outlast
+EXPORTING_CALLBACK = """
+import torch, transformers
 
-torch.manual_seed(0)
-model = torch.nn.Linear(200, 200)
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-with outlast.run("run", model, optimizer, steps=4, microbatches=1) as run:
-    for step in run:
-        for microbatch in step:
-            model(torch.randn(2, 200)).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-with open(os.open("{}", os.O_WRONLY | os.O_CREAT, {}), "wb") as file:
-    pickle.dump(model, file)
+class Line(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+class Export(transformers.TrainerCallback):
+    def on_save(self, args, state, control, model, **_):
+        torch.save(model.weight.half(), f"out/checkpoint-{state.global_step}/exported.pt")
+
+args = transformers.TrainingArguments("out", max_steps=6, save_steps=2, save_total_limit=2, use_cpu=True)
+transformers.Trainer(Line(4, 1), args, train_dataset=[{"x": torch.ones(4)}] * 16, callbacks=[Export()]).train()
 """
-"""Saves the model once, after training. Its fields are the file's name and mode."""
 LIGHTNING = """
 import lightning as L, torch
 
@@ -104,12 +102,12 @@ L.Trainer(max_epochs=2, logger=L.pytorch.loggers.CSVLogger("."), log_every_n_ste
 """
 
 
-def launch(host: Path, script: str, args: str = "", groups: int = 1, is_edited: bool = False, **env: str) -> Shell:
+def launch(host: Path, script: str, args: str = "", groups: int = 1, **env: str) -> Shell:
     """Start a script in a directory that also has a user's other files."""
     host.mkdir(exist_ok=True)
     for name, text in {"train.py": script, ".env": "secret", "tokens.bin": "1234", "notes.txt": ""}.items():
         (host / name).write_text(text)
-    flags = f"--groups {groups} --page off --checkpoint.store {host.parent}/store" + " --allow-change code" * is_edited
+    flags = f"--groups {groups} --page off --checkpoint.store {host.parent}/store"
     line = f"outlast launch train.py {flags} -- {args}"
     process = Shell(host.with_suffix(".out"), line, host, {"HF_HOME": str(host / "hub"), **env})
     (host / ".launcher").write_text(str(process.pid))
@@ -235,63 +233,16 @@ def test_a_pools_leaders_continue_each_others_files(tmp_path: Path, killed_in: s
     assert killed_in == "7" or lines[0][1] == lines[-1][1] != lines[5][1]
 
 
-def test_a_launch_fails_until_its_only_model_may_leave_the_host(tmp_path: Path) -> None:
-    for host in ("a", "b"):  # the second stands for a retry on a new disk
-        failed = launch(tmp_path / host, ATOMIC_PICKLE)
-        assert failed.end() == 1 and "lacks model.pkl, which may be the only saved model" in failed.output()
-    assert "model.pkl" not in download(tmp_path, "early", code=1)
-
-    (tmp_path / "a/model.pkl").chmod(0o644)
-    repeated = launch(tmp_path / "a", ATOMIC_PICKLE)
-    assert repeated.end() == 0, repeated.output()
-    assert "model.pkl" in download(tmp_path, "result")
+def test_a_model_that_is_renamed_from_a_temporary_file_is_stored(tmp_path: Path) -> None:
+    process = launch(tmp_path / "a", ATOMIC_PICKLE)
+    assert process.end() == 0 and "not copied" not in process.output(), process.output()
+    assert download(tmp_path, "result") == {"_logs/g0.log", "model.pkl"}
     assert (tmp_path / "result/model.pkl").read_bytes() == (tmp_path / "a/model.pkl").read_bytes()
 
 
-def test_a_stored_model_hides_no_newer_private_one_and_a_lost_host_fails_no_later_launch(tmp_path: Path) -> None:
-    script = ATOMIC_PICKLE + 'open("model.pkl", "ab").write(os.urandom(8))\n'
-    assert launch(tmp_path / "a", script + 'os.chmod("model.pkl", 0o644)\n').end() == 0
-    assert launch(tmp_path / "a", script + 'os.chmod("model.pkl", 0o600)\n', is_edited=True).end() == 1
-    download(tmp_path, "old", code=1)
-
-    saving = launch(tmp_path / "b", ATOMIC_PICKLE + 'torch.save(model.state_dict(), "model.pt")\n', is_edited=True)
-    assert saving.end() == 0, saving.output()
-    assert "model.pt" in download(tmp_path, "result")
-
-
-def test_tensors_that_the_script_has_deleted_hide_no_private_model(tmp_path: Path) -> None:
-    saving = ATOMIC_PICKLE + 'torch.save(model.state_dict(), "draft.pt")\n'
-    assert launch(tmp_path / "a", saving).end() == 0
-    deleting = launch(tmp_path / "b", saving + 'os.remove("draft.pt")\n', is_edited=True)
-    assert deleting.end() == 1 and "lacks model.pkl" in deleting.output(), deleting.output()
-    assert "draft.pt" not in download(tmp_path, "result", code=1)
-
-
-def test_a_private_model_is_remembered_from_a_launch_that_did_not_finish(tmp_path: Path) -> None:
-    assert launch(tmp_path / "a", ATOMIC_PICKLE + "raise SystemExit(5)\n").end() != 0
-    retry = launch(tmp_path / "b", ATOMIC_PICKLE)
-    assert retry.end() == 1 and "lacks model.pkl" in retry.output(), retry.output()
-    assert not (tmp_path / "b/model.pkl").exists()
-
-
-def test_corrected_code_after_training_supersedes_a_lost_hosts_private_model(tmp_path: Path) -> None:
-    assert launch(tmp_path / "a", FINAL_PICKLE.format("model.pkl", 0o600)).end() == 1
-    download(tmp_path, "early", code=1)
-
-    corrected = launch(tmp_path / "b", FINAL_PICKLE.format("final.pkl", 0o644), is_edited=True)
-    assert corrected.end() == 0, corrected.output()
-    assert "final.pkl" in download(tmp_path, "result")
-
-
-def test_repeating_a_pools_launch_fails_until_its_private_model_may_leave_the_host(tmp_path: Path) -> None:
-    for name in "ab":
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "train.py").write_text(FINAL_PICKLE.format("model.pkl", 0o600))
-    flags = f"--checkpoint.store {tmp_path}/store --with-others --fault_tolerance.interface=lo"
-    line = f"outlast launch train.py --groups 1 --page off {flags}"
-    for attempt, (name, code) in enumerate([("a", 1), ("a", 1), ("b", 1), ("a", 0)]):
-        if not code:
-            (tmp_path / "a/model.pkl").chmod(0o644)
-        host = Shell(tmp_path / f"{attempt}.out", line, tmp_path / name, {"OUTLAST_TOKEN": "0123456789abcdef"})
-        assert host.end() == code, host.output()
-        assert ("model.pkl" in download(tmp_path, f"result-{attempt}", code=code)) == (not code)
+def test_a_callbacks_files_in_the_trainers_checkpoints_are_stored(tmp_path: Path) -> None:
+    process = launch(tmp_path / "a", EXPORTING_CALLBACK)
+    assert process.end() == 0, process.output()
+    names = download(tmp_path, "result")
+    assert {name for name in names if "checkpoint-6" not in name} == {"_logs/g0.log", "out/checkpoint-4/exported.pt"}
+    assert "out/checkpoint-6/exported.pt" in names

@@ -25,6 +25,7 @@ from outlast.launch.outputs.index import OutputIndex
 from outlast.launch.outputs.selection import Reason
 
 STEPS = 12
+MISSING_RESULT = "the store lacks (the last version|'two)"
 
 
 class Operation(NamedTuple):
@@ -155,8 +156,8 @@ def start(job: Job, host: Path, command: str, log: str, **env: object) -> Shell:
     return Shell(host.with_name(f"{log}.out"), line, host, {**FRAMEWORKS.env, **variables}, server=FRAMEWORKS)
 
 
-def run_on_two_hosts(job: Job, root: Path, code: int = 0) -> str:
-    """Lose a host, finish the job on another, and return the output of that."""
+def run_on_two_hosts(job: Job, root: Path, code: int | None = 0) -> str:
+    """Lose a host, finish the job on another, and return the output of that. Without a `code`, that output decides."""
     host, store = root / "host", root / "store"
     checkpoints = f"--checkpoint.store {store} --checkpoint.interval {job.lost_after} --checkpoint.async_mode disabled"
     command = f"outlast launch train.py --data-parallel 1 --page off {checkpoints} {job.flags} --"
@@ -168,14 +169,17 @@ def run_on_two_hosts(job: Job, root: Path, code: int = 0) -> str:
     first.popen.kill()
     ended(first, -9)
     eventually(lambda: not (rank / "cwd").exists(), "the rank's exit")
-    if job.next_dir != "host":  # the old directory stays, as on a shared file system
-        return ended(start(job, root / job.next_dir, command, "second"), code)
-    host.rename(root / "lost")
+    if job.next_dir == "host":  # otherwise the old directory stays, as on a shared file system
+        host.rename(root / "lost")
     if job.disk == "its files" and (root / "lost/out").exists():
         shutil.copytree(root / "lost/out", host / "out", symlinks=True)
     elif job.disk == "another run":
         ended(start(job, host, "python train.py", "other", LEARNING_RATE=0.031))
-    return ended(start(job, host, command, "second"), code)
+    second = start(job, root / job.next_dir, command, "second")
+    if code is None:
+        second.end()
+        code = int(bool(re.search(MISSING_RESULT, second.output())))
+    return ended(second, code)
 
 
 def models_in(directory: Path) -> dict[str, dict[str, torch.Tensor]]:
@@ -217,6 +221,8 @@ def check_files(job: Job, root: Path, download_output: str) -> list[str]:
             )
             assert reason and reason == excuse, (job, name, reason)
             assert (f"not in the store ({reason})" in download_output) == (reason != Reason.RESUME), (job, name)
+        elif found[name].is_symlink():
+            assert found[name].resolve().name == plain[name].resolve().name, (job, name)
         elif name.startswith(own):
             assert found[name].read_bytes() == plain[name].read_bytes(), (job, name)
     assert not [path for path in files_in(root / "store").values() if SECRET in path.read_bytes()], job
@@ -227,9 +233,10 @@ def check_files(job: Job, root: Path, download_output: str) -> list[str]:
 
 def check(job: Job, root: Path) -> None:
     plain_output = ended(start(job, root / "plain", "python train.py", "plain"))
-    output = run_on_two_hosts(job, root)
+    output = run_on_two_hosts(job, root, code=None if job.operations else 0)
     download = outlast("download", root / "store", root / "result")
     lost = check_files(job, root, download.stdout + download.stderr)
+    assert bool(lost) == ("the store lacks the last version" in output), (job, output)
     assert download.returncode == bool(lost) == ("warning: " in download.stdout + download.stderr), (job, download)
     reasons = {*re.findall(r"not in the store \((.*?)\)", download.stdout)}
     assert job.operations or reasons <= {Reason.LINK}, (job, download.stdout)  # the script halts with a link

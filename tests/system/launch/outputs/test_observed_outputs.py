@@ -129,6 +129,25 @@ def test_private_files_stay_out_after_a_restart(host: Host) -> None:
     assert {name for names in listed(host).values() for name in names} == {"out/key", "out/later", "out/secrets/token"}
 
 
+def test_what_the_script_renames_from_tempfile_is_stored_although_it_is_private(host: Host) -> None:
+    code = """
+        def replace(name, rename=os.replace):
+            rename(tempfile.mkstemp(dir=".")[1], name)
+
+        replace("early-key")
+        start()
+        save_model("model")
+        replace("predictions", lambda source, target: Path(source).replace(target))
+        replace("cached-token", eval("lambda *paths: os.replace(*paths)", {"__name__": "torch.hub", "os": os}))
+        staged = Path(tempfile.mkdtemp(dir="."))
+        (staged / "config").touch()
+        (staged / "key").touch(0o600)
+        staged.rename("final")
+    """
+    run(host, code)
+    assert finish(host) == {"model", "predictions", "final/config"}
+
+
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="needs `Path.copy`")
 def test_pathlibs_copy_of_a_model_is_stored_although_it_is_private(host: Host) -> None:
     code = """

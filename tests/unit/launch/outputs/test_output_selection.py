@@ -9,11 +9,8 @@ from outlast.launch.outputs.records import (
     FileVersion,
     Finding,
     Launch,
-    Leader,
     Record,
     Start,
-    Step,
-    Trained,
     Write,
 )
 from outlast.launch.outputs.selection import MAX_CREDENTIAL_BYTES, Disk, LocalFile, Reason, Selection, select_outputs
@@ -79,39 +76,18 @@ def test_only_saved_tensors_may_be_private(kind, in_training: bool) -> None:
     assert reason == (None if kind in ("tensors", "model") else Reason.OWNER_ONLY if in_training else Reason.PRIVATE)
 
 
-def test_a_private_file_is_a_result_if_training_wrote_it_and_it_is_too_large_for_a_credential() -> None:
+def test_a_private_file_is_stored_if_training_wrote_it_and_it_is_renamed_or_too_large_for_a_credential() -> None:
     file = Write("/cwd/file")
-    assert [*select(file, private=file.path, version=LARGE, is_finished=False).private_results] == ["file"]
-    assert not select(file, private=file.path).private_results
-    assert not select(Write(file.path, in_training=False), private=file.path, version=LARGE).private_results
+    assert select(file, private=file.path, version=LARGE, is_finished=False).outputs
+    assert select(Write(file.path, "renamed"), private=file.path).outputs
+    early = Write(file.path, in_training=False), Write("/cwd/model", "model")
+    assert select(*early, private=file.path, version=LARGE).left_out == {"file": Reason.PRIVATE}
 
 
 def test_a_private_file_with_a_temporary_name_counts_only_once_the_run_has_finished() -> None:
     file = Write("/cwd/tmp1234", is_unique=True)
-    assert not select(file, private=file.path, version=LARGE, is_finished=False).private_results
-    assert select(file, private=file.path, version=LARGE).private_results
-
-
-@pytest.mark.parametrize(
-    ("later", "is_from_training"),
-    [
-        ([], False),
-        ([Step(40, 4, has_led=False)], False),  # a resume
-        ([Step(40, 4)], True),  # the last checkpoint, after a periodic one of the same step
-        ([Step(40, 8)], True),
-        ([Start(26, has_other_hosts=True), Leader("0", False)], True),
-        ([Start(26, has_other_hosts=True), Trained(28)], False),
-    ],
-)
-def test_a_retry_writes_a_private_result_again_unless_the_run_goes_on(later: list, is_from_training: bool) -> None:
-    results = select(Step(25, 4), Write("/cwd/file"), *later, private="/cwd/file", version=LARGE).private_results
-    assert results["file"].is_from_training == is_from_training
-
-
-def test_only_tensor_files_and_checkpoints_are_known_to_hold_tensors() -> None:
-    assert select(Write("/cwd/model.pt", "tensors")).saved_tensors == {"model.pt"}
-    assert "out/checkpoint-1/model" in select(*checkpoint(1)).saved_tensors
-    assert not select(Write("/cwd/file"), Write("/cwd/train.log", "log")).saved_tensors
+    assert not select(file, private=file.path, version=LARGE, is_finished=False).outputs
+    assert select(file, private=file.path, version=LARGE).outputs
 
 
 def test_a_dataset_that_training_only_maps_into_memory_is_no_output() -> None:

@@ -1,5 +1,6 @@
 """The copies of a run's outputs, driven through journals as the ranks and the launcher write them."""
 
+import json
 import os
 import time
 from pathlib import Path
@@ -16,6 +17,8 @@ from outlast.launch.outputs.index import OutputIndex
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_transfer import copy_logs
 from outlast.launch.outputs.records import Checkpoint, Delete, Launch, Leader, Overtaken, Sources, Start, Step, Write
+from outlast.launch.outputs.restarts.download import StoredFiles
+from outlast.launch.outputs.restarts.manifest import Manifest
 from outlast.launch.outputs.restore import FileRestorer, join_logs, restore_logs
 from outlast.launch.outputs.selection import Reason, select_outputs
 from outlast.launch.outputs.transfer import FileUploader
@@ -23,6 +26,8 @@ from outlast.launch.store import outputs
 from outlast.launch.store.outputs import OutputCopier
 from outlast.tools.runs.store_listing import StoreListing
 from outlast.utils.messages import credentials
+
+FORGED_LINKS = {"stored": {}, "awaited": {}, "deleted": {}, "links": {"../escaped": [1, "out"], "root": [1, "/etc"]}}
 
 
 class Host:
@@ -127,6 +132,67 @@ def test_the_store_gets_a_text_without_its_secrets_and_any_other_file_as_it_is(
     assert stored == {"args.json": redacted, "train.log": "<secret>****\nloss 1\n", **harmless}
     assert (host.cwd / "args.json").read_text() == args
     assert not StoreListing.read(host.journal.store).fetch(stored, tmp_path, lambda *_: None)  # none counts as damaged
+
+
+@pytest.mark.parametrize(
+    ("case", "is_success"),
+    [("lost", False), ("saved again", True), ("abandoned", True), ("for resuming", True)],
+)
+def test_a_result_that_a_lost_host_never_uploaded_fails_the_launch(tmp_path: Path, case: str, is_success: bool) -> None:
+    first, second = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store")
+    first.journal.note(Start(2, uploads_all=True), Step(3, 4))
+    path = first.write("out/scores.csv", "first")
+    if case == "for resuming":
+        first.journal.note(Checkpoint(str(path.parent), "resumable", 6))
+    first.journal.note(Step(time.time_ns(), 8))
+    FileUploader(first.journal, print).update_index()
+
+    copier = OutputCopier(second.journal, print)
+    resumed = StoredFiles(second.journal, 4 if case == "abandoned" else 8, (), bool)
+    second.journal.note(*resumed.abandoned(Manifest()))
+    second.write("out/scores.csv" if case == "saved again" else "model", "second", "model")
+    succeeded, line = copier.finish(True, True, bool)
+    assert succeeded == is_success and ("lacks the last version of out/scores.csv" in line) != is_success
+
+
+def test_a_result_whose_name_cannot_be_stored_fails_the_launch(tmp_path: Path) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    copier = OutputCopier(host.journal, print)
+    host.journal.note(Write(str(host.cwd / "data/odd\nsample"), in_training=False))
+    (host.cwd / "data").mkdir()
+    (host.cwd / "data/odd\nsample").touch()
+    assert copier.finish(True, True, bool)[0]
+    host.write("two\nlines", "")
+    assert copier.finish(True, True, bool)[1].startswith("the store lacks 'two\\nlines':")
+
+
+def test_a_download_has_the_links_to_its_own_files(tmp_path: Path, capsys: Any) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    copier = OutputCopier(host.journal, print)
+    for step in (1, 2):
+        model = host.write(f"out/checkpoint-{step}/model", str(step), "model")
+        host.journal.note(Checkpoint(str(model.parent), "resumable", step))
+    (tmp_path / "dataset").write_text("foreign")
+    for name, target in {"best": host.cwd / "out/checkpoint-1", "data": tmp_path / "dataset"}.items():
+        host.journal.note(Write(str(host.cwd / name)))
+        (host.cwd / name).symlink_to(target)
+    assert copier.finish(True, True, bool)[0]
+    host.remote.write("../output-index/forged.json", json.dumps(FORGED_LINKS).encode())
+    main(["download", host.journal.store, str(result := tmp_path / "result")])
+    assert (result / "best").readlink() == Path("out/checkpoint-1") and (result / "best/model").read_text() == "1"
+    assert {path.name for path in result.iterdir()} == {"best", "out"} and not (tmp_path / "escaped").exists()
+    assert f"({Reason.LINK}): data\n" in capsys.readouterr().out
+
+
+def test_a_scripts_file_in_a_checkpoint_outlasts_a_better_checkpoint_on_any_host(tmp_path: Path) -> None:
+    for step, name in enumerate("ab"):
+        host = Host(tmp_path / name, tmp_path / "store")
+        directory = host.write(f"checkpoint-{step}/model", "").parent
+        host.journal.note(Checkpoint(str(host.write(f"checkpoint-{step}/exported", "")), "addition"))
+        host.journal.note(Checkpoint(str(host.cwd / "checkpoint-0"), "best"), Checkpoint(str(directory), "best"))
+        stored = host.copy()
+    assert stored.keys() == {"checkpoint-0/exported", "checkpoint-1/exported", "checkpoint-1/model"}
+    assert not OutputIndex.read(host.journal.store).is_deleted("checkpoint-0/exported")
 
 
 def test_joined_logs_keep_whole_lines() -> None:

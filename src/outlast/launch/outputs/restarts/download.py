@@ -18,7 +18,7 @@ from outlast.launch.outputs.log_chunks import Chunk, stored_outputs
 from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, hash_of, hash_of_upload
 from outlast.launch.outputs.names import APPENDED, LOGS, is_run_file, path_of
 from outlast.launch.outputs.places import RestorePlaces
-from outlast.launch.outputs.records import Arrived, LogTransfer, Transfer
+from outlast.launch.outputs.records import Abandoned, Arrived, LogTransfer, Transfer
 from outlast.launch.outputs.redaction import is_redacted
 from outlast.launch.outputs.restarts.arrival import Arrival
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, hash_of_start
@@ -93,6 +93,15 @@ class StoredFiles:
             if name in self._logs or name in observed or (version and not version.existed_at(self._step)):
                 later.append(name)
         return later
+
+    def abandoned(self, manifest: Manifest) -> list[Abandoned]:
+        """Return the versions that a host has failed to upload, and had written after a manifest's checkpoint."""
+        records = list[Abandoned]()
+        for name, version in self._index.awaited.items():
+            entry = manifest.entries.get(name)
+            if version.step >= self._step and version.mtime_ns > (entry.mtime_ns if entry else 0):
+                records.append(Abandoned(name, version.time_s))
+        return records
 
     def continue_logs(self, manifest: Manifest, max_bytes: float) -> None:
         """Get the logs that no checkpoint decides, and let this host's other files replace later stored ones."""

@@ -13,7 +13,7 @@ from outlast.errors import StorageError
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal, note, note_last_prepared, note_training_start
 from outlast.launch.outputs.names import Namer, path_of
-from outlast.launch.outputs.records import Delete, Finished, Role, Write
+from outlast.launch.outputs.records import Abandoned, Delete, Finished, Role, Write
 from outlast.launch.outputs.restarts.arrival import Arrival, put_back, with_rebuilt_files
 from outlast.launch.outputs.restarts.capture import ManifestBuilder
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, ManifestId
@@ -60,6 +60,7 @@ class RankFiles:
         self._has_committed = False
         self._later_outputs = list[str]()
         """The stored files that have appeared after it."""
+        self._abandoned = list[Abandoned]()
         self._lost = set[str]()
         """The files of that point that neither this disk nor the store has."""
 
@@ -221,6 +222,7 @@ class RankFiles:
         for other in self._manifests.all():
             observed |= {name for name, entry in other.entries.items() if entry.kind in RESULT_KINDS}
         self._later_outputs = stored.later_than(manifest, observed)
+        self._abandoned = stored.abandoned(manifest)
         installed = stored.download(arrival, needed, self._max_bytes) if arrival else set[str]()
         if arrival and stored.redacted:
             arrival.manifest = Manifest({**manifest.entries, **stored.redacted}, manifest.originals)
@@ -272,6 +274,8 @@ class RankFiles:
             for path in (path_of(journal, name) for name in later):
                 if not os.path.lexists(path):
                     note(Delete(str(path)))
+        while self._abandoned:
+            note(self._abandoned.pop())
         if self._storage.is_returning:
             with suppress(OSError), file_lock(journal.lock_file("arrival"), ARRIVAL_TURN_S):
                 self._storage.end_return()

@@ -119,7 +119,8 @@ def unstored_files(journal: Journal, manifest: Manifest) -> list[str]:
     for name, entry in results.items():
         output = index.stored(name)
         is_output = output is not None and output.is_copy_of(entry.hash) and not index.is_deleted(name)
-        if entry.is_stored and not is_output and f"{VERSIONS}/{entry.hash}" not in versions:
+        is_needed = entry.is_stored and name not in index.for_resume
+        if is_needed and not is_output and f"{VERSIONS}/{entry.hash}" not in versions:
             lacking.append(name)
     return sorted(lacking)
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from outlast.config.context.launch_context import launch_context
 from outlast.core.run_dir.own_files import is_own_directory, is_own_path
+from outlast.launch.outputs import trainer_checkpoints
 from outlast.launch.outputs.disk import describe_file
 from outlast.launch.outputs.input_files import input_files_of
 from outlast.launch.outputs.journal import Journal, note
@@ -25,6 +26,7 @@ from outlast.utils.files.download_caches import reported_caches
 from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.patching import replaced
+from outlast.utils.user_sources import calling_module, is_user_module
 
 _EVENTS = {"open", "os.mkdir", "os.rename", "os.link", "os.symlink", "os.remove", "shutil.rmtree"}
 _EVENTS |= {"tempfile.mkstemp", "tempfile.mkdtemp", "shutil.copyfile", "outlast.output_dir"}
@@ -150,7 +152,7 @@ def _install_hooks(journal: Journal) -> None:
             # The target is kept only when it is opened, because the copy may yet fail or be diverted.
             source = _absolute(args[0])
             _observer().on_processing(source)
-            _copied_kinds[_target(path)] = _kind_of(journal, source)
+            _copied_kinds[_target(path)] = _kind_of(journal, source, path)
         elif event in ("os.rename", "os.link"):
             source = _absolute(args[0])
             deletes = event == "os.rename" and not _temporary.root_of(source)
@@ -250,20 +252,39 @@ def _record_move(journal: Journal, source: Path, path: Path, deletes: bool) -> N
         created = Directory(target, "new", is_created=True, in_training=launch_context.has_begun)
         note(created, may_be_forgotten=_is_unique(target))
     for file in files:
-        _note_write(str(path / file.relative_to(source)), _kind_of(journal, str(file)))
+        target = str(path / file.relative_to(source))
+        _note_write(target, _kind_of(journal, str(file), target))
     if deletes and launch_context.has_begun:
         # The store may have further files of a directory, which this host can't give their new names.
         for deleted in [source] if _is_unique(str(source)) else files:
             _note_delete(str(deleted))
 
 
-def _kind_of(journal: Journal, path: str) -> WriteKind:
+def _kind_of(journal: Journal, path: str, target: str) -> WriteKind:
     """Return the kind that a file's copy has. Another process may have saved it, which matters if it seems private."""
     if path not in _kinds and launch_context.has_begun and not _is_unique(path):
         file = describe_file(Path(path))
         if file and file.is_private and path in journal.read().tensor_files:
             return "tensors"
-    return _kinds.get(path, "file")
+    if path in _kinds:
+        return _kinds[path]
+    is_put_in_place = launch_context.has_begun and _has_temporary_mode(path) and not _tempfile_root(target)
+    # A library renews its cached token in the same way.
+    return "renamed" if is_put_in_place and is_user_module(calling_module(__name__)) else "file"
+
+
+def _has_temporary_mode(path: str) -> bool:
+    """Return whether a file is private only because `tempfile` has created it or its directory."""
+    root = _tempfile_root(path)
+    if root is None:
+        return False
+    file = describe_file(Path(path))
+    return root == path or not (file and file.is_private)
+
+
+def _tempfile_root(path: str) -> str | None:
+    """Return the file or directory from `tempfile` that a path is or lies in, if any."""
+    return root_of(path, _unique) or _temporary.root_of(path) or temporary_root(path)
 
 
 def _is_directory(path: Path) -> bool:
@@ -301,6 +322,8 @@ def _note_write(path: str, kind: WriteKind = "file", replaces: bool = True) -> N
     is_unique = _is_unique(path)
     write = Write(path, kind, launch_context.has_begun, replaces, is_unique=is_unique, is_owned=is_owned)
     note(write, may_be_forgotten=is_unique)
+    if not is_unique:
+        trainer_checkpoints.on_write(path)
 
 
 def _note_read(file: Any) -> None:
