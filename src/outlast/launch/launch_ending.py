@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -13,7 +14,7 @@ from outlast.core.lifecycle.effects import drive
 from outlast.core.lifecycle.ending import EndedLaunch, EndMarker, LastTraining, LaunchResult, end_launch
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.store.checkpoint_store import CheckpointStore
-from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
+from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED, EXIT_UNSAVED
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.replicas import restart_policy
 from outlast.launch.replicas.exit_notifier import ExitNotifier
@@ -23,6 +24,7 @@ from outlast.launch.run_directory import script_outcome
 from outlast.launch.stop_handler import ANSWER_TIMEOUT_S, StopHandler
 from outlast.launch.store.outputs import OutputCopier
 from outlast.utils.background import run_briefly
+from outlast.utils.messages.formatting import join_some
 from outlast.utils.processes.signals import AFTER_GRACE_S
 
 MIN_COPY_S = 2.0
@@ -58,6 +60,7 @@ class LaunchEnding:
         self._outputs = outputs
         self.pool_end = outputs.end if outputs else None
         self._launched_s = time.time()
+        self._unsent_results = list[str]()
 
     @property
     def failed_in_script(self) -> list[str]:
@@ -81,6 +84,8 @@ class LaunchEnding:
             is_standing_by: Whether its groups were stopped because another launch trains the run.
         """
         result = drive(end_launch(self._describe_end(cause, is_standing_by)), self._perform)
+        if result.code == EXIT_STOPPED and self._unsent_results:
+            return LaunchResult(EXIT_UNSAVED, f"stopped, but the store lacks {join_some(self._unsent_results)}")
         if result.code == EXIT_STOPPED and self._stop.request:
             return LaunchResult(EXIT_HALTED, result.reason)
         return result
@@ -172,6 +177,8 @@ class LaunchEnding:
         if error := self._outputs.perform(effect, is_late):
             warning = f"warning: {error}; to copy the rest, repeat the command on this disk"
             self._loop.log(error if error == self._outputs.results_error else warning)
+            with suppress(OSError):
+                self._unsent_results = self._outputs.unsent_results()
         elif isinstance(effect, effects.CopyOutputs):
             self._loop.log(self._outputs.summary)
         return error

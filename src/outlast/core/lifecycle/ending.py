@@ -13,7 +13,7 @@ Unless checkpoints are disabled, they keep these invariants:
 
 - A launch exits with 0 only if the groups agree on the last step, and its checkpoint and the results are stored.
 - A launch exits with 143 only if the store has the last commit, or a group that keeps training does. Without a store,
-  the run directory takes its place.
+  the run directory takes its place. `LaunchEnding` also requires the results from before that commit.
 - The store is marked as finished last of all.
 """
 

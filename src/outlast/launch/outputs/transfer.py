@@ -23,7 +23,7 @@ from outlast.launch.outputs.history import History
 from outlast.launch.outputs.index import OutputIndex, hash_output, time_after, withdraw, write_index
 from outlast.launch.outputs.journal import LOCK_TIMEOUT_S, Journal
 from outlast.launch.outputs.log_chunks import stored_outputs
-from outlast.launch.outputs.names import APPENDED, CHUNKS, FINISHED, LOGS, PARTIAL, path_of, root_of
+from outlast.launch.outputs.names import APPENDED, CHUNKS, FINISHED, LOGS, PARTIAL, is_run_file, path_of, root_of
 from outlast.launch.outputs.precedence import is_behind_store, was_displaced
 from outlast.launch.outputs.records import NO_POINT, Delete, OutputVersion, Point, Removal, Transfer
 from outlast.launch.outputs.redaction import without_secrets
@@ -207,6 +207,12 @@ class FileUploader:
         files = (file for name, file in survey.selection.outputs.items() if not name.startswith(f"{LOGS}/"))
         has_changed = not all(is_sent(file, survey.history) for file in files)
         return has_changed or bool(survey.new_removals()) or _index_contents(survey) != self._indexed
+
+    def unsent_results(self) -> list[str]:
+        """Return the results from before the newest checkpoint that this host hasn't uploaded. This asks no store."""
+        survey = _Survey.take(self._journal, is_finished=False)
+        names = (file.name for file in survey.changed_files() if _precedes_step(file, survey.history))
+        return sorted(name for name in names if name not in survey.selection.for_resume and not is_run_file(name))
 
     def update_index(self, is_finished: bool = False) -> None:
         """Record in the store what this host has uploaded, what it hasn't yet, and what it leaves out."""

@@ -130,6 +130,12 @@ class OutputCopier:
             return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
         return self.results_error if isinstance(effect, effects.Publish) else ""
 
+    def unsent_results(self) -> list[str]:
+        """Return the results without which a new host can't use the newest checkpoint."""
+        if self._storage.is_returning or not self.journal.read().leads:
+            return []
+        return self._uploader.unsent_results()
+
     def _answer_requests(self) -> None:
         while True:
             time.sleep(copy_requests.POLL_S)

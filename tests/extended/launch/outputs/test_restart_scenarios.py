@@ -1,5 +1,6 @@
 """Restarts on other disks, after failed starts, and with large files. See also the system tests' `test_restarts`."""
 
+import json
 import os
 import shutil
 import signal
@@ -10,8 +11,9 @@ from pathlib import Path
 import pytest
 from file_scripts.launches import TIMEOUT_S
 from file_scripts.scenarios import LOG_AND_MODEL, Scenario, kill, loop
+from runs import eventually
 
-from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
+from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
 
 LARGE_VERSIONS = """
     if step == 1:
@@ -194,6 +196,35 @@ def test_a_stored_checkpoint_whose_model_the_store_lacks_is_skipped(tmp_path: Pa
     scenario.disk = scenario.new_disk()
     assert scenario.finish() == {"model2.txt": "2", "model7.txt": "7"}
     assert "skipping the checkpoint of step 8" in scenario.output
+
+
+@pytest.mark.parametrize(("saved_in", "step_s", "resumed"), [(7, 1, 4), (2, 1, 0), (7, 1000, None)])
+def test_a_stop_abandons_no_model(tmp_path: Path, saved_in: int, step_s: float, resumed: int | None) -> None:
+    body = f"step == {saved_in} and torch.save(model.state_dict(), 'best.pt')"
+    scenario = Scenario(tmp_path, loop(body=body), has_store=True)
+    scenario.options.append("--checkpoint.keep_latest_k=1")
+    with scenario.paused_at(1) as launcher:
+        (obstacle := scenario.store / "outputs/best.pt/obstacle").mkdir(parents=True)
+        scenario.pause_at(9)
+    scenario.await_pause(9, launcher)
+    scenario.await_upload(8)
+    os.kill(launcher.pid, signal.SIGTERM)
+    eventually(lambda: "stopping" in scenario.output, "the stop")
+    scenario.resume(9)
+    assert launcher.wait(TIMEOUT_S) == EXIT_UNSAVED and "the store lacks best.pt" in scenario.output, scenario.output
+
+    shutil.rmtree(obstacle.parent)
+    for path in scenario.store.glob("files/manifests/*.json"):
+        manifest = json.loads(path.read_text())
+        assert manifest["step_s"] > 0
+        path.write_text(json.dumps(manifest | {"step_s": step_s}))
+    scenario.disk = scenario.new_disk()
+    if resumed is None:
+        assert scenario.start().wait(TIMEOUT_S) == EXIT_FAILED and "last version of best.pt" in scenario.output
+    else:
+        scenario.finish()
+        assert ("resumed from step 4" in scenario.output) == (resumed == 4)
+        assert scenario.download() == scenario.run_plainly()
 
 
 def test_a_finished_run_that_is_launched_again_ends_with_the_same_files(tmp_path: Path) -> None:

@@ -169,6 +169,8 @@ def run_on_two_hosts(job: Job, root: Path, code: int | None = 0) -> str:
     first.popen.kill()
     ended(first, -9)
     eventually(lambda: not (rank / "cwd").exists(), "the rank's exit")
+    for path in store.glob("files/manifests/*.json"):  # the steps were too slow to be repeated for a missing file
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"step_s": 3600}))
     if job.next_dir == "host":  # otherwise the old directory stays, as on a shared file system
         host.rename(root / "lost")
     if job.disk == "its files" and (root / "lost/out").exists():

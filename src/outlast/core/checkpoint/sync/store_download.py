@@ -12,7 +12,7 @@ from outlast.core.events import rollback_log, seconds_since
 from outlast.core.launcher import Launcher
 from outlast.core.lifecycle.commit_id import CommitId
 from outlast.core.run_dir import checkpoint_files
-from outlast.core.run_dir.incomplete import skipped_steps
+from outlast.core.run_dir.incomplete import LOST, MAX_REPEATED_S, skipped_steps
 from outlast.core.run_dir.run_identity import Metadata
 from outlast.core.store.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.core.store.client.remote_fs import RemoteFS, describe_error, is_permanent
@@ -29,8 +29,6 @@ DOWNLOAD_TURN_S = 600.0
 
 Validator = Callable[[Metadata, str], object]
 """Takes a stored checkpoint's metadata and URL, and raises `UserError` if the run can't resume from it."""
-MAX_SKIPPED = 4
-"""The number of newest checkpoints among which a resume looks for one whose files are stored."""
 
 
 class StoreDownloader:
@@ -184,7 +182,7 @@ class StoreDownloader:
                 self._report_damaged(step, problem)
         intact = {step: metadata for step, metadata in local.items() if step <= newest}
         candidates = sorted((step for step in newer_steps(stored, intact) if step >= newest), reverse=True)
-        return self._with_files(candidates, stored, has_local=newest > 0)
+        return self._with_files(candidates, stored, local_step=newest)
 
     def _skip_incomplete(self, stored: Mapping[int, Metadata], local: Mapping[int, Metadata]) -> Collection[int]:
         """Return the steps of the incomplete checkpoints that the resume skips. The loader reports those on disk."""
@@ -195,19 +193,25 @@ class StoreDownloader:
             self._emit_event("skip", step, path=self._store.checkpoint_url(step), why=skipped[step])
         return skipped.keys()
 
-    def _with_files(self, steps: list[int], stored: Mapping[int, Metadata], has_local: bool) -> list[int]:
+    def _with_files(self, steps: list[int], stored: Mapping[int, Metadata], local_step: int) -> list[int]:
         """Skip the newest checkpoints if their host was lost before it had uploaded the program's earlier files.
 
-        If none of the recent ones has its files, the newest is better than starting over.
+        If that would repeat much, the run continues without those files, and its launcher fails at the end.
         """
         if not (files := self._launcher.files):
             return steps
         lacking = dict[int, list[str]]()
-        for step in steps[:MAX_SKIPPED]:
+        for step in steps:
             if not (names := files.unstored_files(step, is_end=bool(stored[step].get("ends")))):
                 break
             lacking[step] = names
-        if len(lacking) == MAX_SKIPPED or (len(lacking) == len(steps) and not has_local):
+        if not lacking:
+            return steps
+        newest = steps[0]
+        earlier = max(steps[len(lacking) :], default=local_step)
+        if stored.get(earlier, {}).get(LOST) and not stored[newest].get(LOST):  # the program would reject that one
+            return steps
+        if (newest - earlier) * files.step_duration_s(newest, bool(stored[newest].get("ends"))) > MAX_REPEATED_S:
             return steps
         for step, names in lacking.items():
             why = f"its host didn't finish uploading {join_some(names)}"

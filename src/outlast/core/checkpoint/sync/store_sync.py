@@ -94,6 +94,7 @@ class StoreSync:
         self._unsent_start = start if start and start.files else None
         """The framework's checkpoint from which the run has started, until the store is known to have it."""
         self._outputs = launcher.outputs
+        self._files = launcher.files
         self._damaged = damaged
         self._emit_event = emit_event
         self._log = log
@@ -205,7 +206,7 @@ class StoreSync:
         for step, metadata in valid_checkpoints(steps).items():
             if rollback := rollback_log.discarded_by(metadata, rollbacks):
                 self.store.discard(step, rollback)
-        for step in self._superseded(steps, stored):
+        for step in self._removable(steps, stored):
             self.store.remove(step)
         replaced = self._superseded({*local, *stored}, local | stored)
         unsent = newer_steps(local, stored) - replaced
@@ -232,6 +233,16 @@ class StoreSync:
         finally:
             self.in_use.discard(step)
         return True
+
+    def _removable(self, steps: Collection[int], stored: Mapping[int, Metadata]) -> set[int]:
+        """Return the superseded checkpoints, except for the newest one with which the store has the program's files."""
+        superseded = self._superseded(steps, stored)
+        if not (superseded and self._files):
+            return superseded
+        for step in sorted(stored, reverse=True):
+            if self._files.has_stored_files(step, is_end=bool(stored[step].get("ends"))):
+                return superseded - {step}
+        return superseded
 
     def _superseded(self, steps: Collection[int], valid: Mapping[int, Metadata]) -> set[int]:
         """Return the steps of the checkpoints that the retention policy drops from the remote store.

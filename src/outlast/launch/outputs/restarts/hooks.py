@@ -1,8 +1,10 @@
 """What a rank does about its program's files at points of the run."""
 
 import os
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -55,6 +57,7 @@ class RankFiles:
         self._max_bytes = float("inf")
         self._start = ManifestId(0, 0)
         """The point at which the current training has begun in this process."""
+        self._started_at = time.monotonic()
         self._has_arrived = False
         """Whether this process has restored the files for that point."""
         self._has_committed = False
@@ -82,6 +85,7 @@ class RankFiles:
         has_files = launch_context.plan.has_single_launcher
         if has_files and ranks.first(self._storage.is_returning):
             has_files = self._arrive(ranks, is_cancelled)
+        self._started_at = time.monotonic()
         self.until_arrival.close()
         self._call_arrived_hooks()
         if not self._journal.store:  # otherwise the outputs' hooks do that
@@ -225,7 +229,7 @@ class RankFiles:
         self._abandoned = stored.abandoned(manifest)
         installed = stored.download(arrival, needed, self._max_bytes) if arrival else set[str]()
         if arrival and stored.redacted:
-            arrival.manifest = Manifest({**manifest.entries, **stored.redacted}, manifest.originals)
+            arrival.manifest = replace(manifest, entries={**manifest.entries, **stored.redacted})
             self._amend_manifest(stored.redacted)
         self._lost = needed.keys() - stored.names
         stored.continue_logs(manifest, self._max_bytes)
@@ -237,19 +241,34 @@ class RankFiles:
 
         id = next(id for id in _manifest_ids(self._start) if self._manifests.read(id))
         manifest = self._manifests.read(id) or Manifest()
-        self._manifests.write(id, Manifest({**manifest.entries, **entries}, manifest.originals))
+        self._manifests.write(id, replace(manifest, entries={**manifest.entries, **entries}))
         upload_manifests(self._journal, self._manifests)
 
     def unstored_files(self, step: int, is_end: bool) -> list[str]:
         """Return the results that a stored checkpoint has, and that the store lacks. The driver's errors propagate."""
-        if not (self._journal.store and launch_context.plan.has_single_launcher):
+        manifest = self._stored_manifest(step, is_end)
+        if not manifest:
             return []
         from outlast.launch.outputs.restarts import stored_versions  # only a run with a store loads its code
 
-        for id in _manifest_ids(ManifestId(launch_context.training, step, is_end)):
-            if manifest := stored_versions.read_manifest(self._journal, id):
-                return stored_versions.unstored_files(self._journal, manifest)
-        return []
+        return stored_versions.unstored_files(self._journal, manifest)
+
+    def has_stored_files(self, step: int, is_end: bool) -> bool:
+        """Return whether a checkpoint has no `unstored_files`. This asks no store if its upload has shown that."""
+        is_known = self._journal.read().newest_with_files == (launch_context.training, step)
+        return is_known or not self.unstored_files(step, is_end)
+
+    def step_duration_s(self, step: int, is_end: bool) -> float:
+        """Return the `Manifest.step_s` of a stored checkpoint. The driver's errors propagate."""
+        return (self._stored_manifest(step, is_end) or Manifest()).step_s
+
+    def _stored_manifest(self, step: int, is_end: bool) -> Manifest | None:
+        if not (self._journal.store and launch_context.plan.has_single_launcher):
+            return None
+        from outlast.launch.outputs.restarts.stored_versions import read_manifest  # it loads the code for stores
+
+        ids = _manifest_ids(ManifestId(launch_context.training, step, is_end))
+        return next(filter(None, (read_manifest(self._journal, id) for id in ids)), None)
 
     # Checkpoints -----------------------------------------------------------------------------------
 
@@ -314,10 +333,12 @@ class RankFiles:
         self._flush(notes_logs=True)
         ranks.all(None)
 
+        step_s = (time.monotonic() - self._started_at) / max(1, id.step - self._start.step)
+
         @own_writes()
         def write() -> None:
             try:
-                self._manifests.write(id, self._builder.build())
+                self._manifests.write(id, replace(self._builder.build(), step_s=step_s))
             except OSError:  # the disk is full, which the checkpoint reports
                 self._manifests.remove(id)
 

@@ -109,17 +109,21 @@ class Manifest:
     Attributes:
         entries: The run's files by name.
         originals: The files that were there before the run, and that it has replaced or deleted.
+        step_s: The mean duration of the steps that the process had made, which tells what repeating them would cost.
     """
 
     entries: Mapping[str, Entry] = field(default_factory=dict)
     originals: Mapping[str, Entry] = field(default_factory=dict)
+    step_s: float = 0.0
 
     @classmethod
     def parse(cls, data: bytes) -> "Manifest | None":
         """Return the manifest that a file holds, or None if that is damaged."""
         with suppress(ValueError, TypeError, AttributeError, KeyError, OverflowError):
             parts = bounded_json.loads(data, max_bytes=MAX_BYTES)
-            return cls(_parse_entries(parts["entries"]), _parse_entries(parts["originals"]))
+            return cls(
+                _parse_entries(parts["entries"]), _parse_entries(parts["originals"]), float(parts.get("step_s", 0.0))
+            )
         return None
 
 
