@@ -14,7 +14,6 @@ from typing import Any, Protocol, Unpack
 from torch import Tensor
 
 from outlast.config import Settings
-from outlast.config.sources.script_options import allow_change_option
 from outlast.core.checkpoint.completeness import CompletenessCheck
 from outlast.core.checkpoint.interim import CheckpointCost, InterimSchedule
 from outlast.core.checkpoint.loader import CheckpointLoader
@@ -103,8 +102,7 @@ class CheckpointManager:
         self.loader = CheckpointLoader(self.run_dir, ranks, self.store, damaged, self.emit_event, log)
         self.writer = CheckpointWriter(ranks, damaged, self.store.in_use if self.store else set(), self._on_written)
         self.suspects = SuspectLog(self.run_dir, events, log)
-        flag = allow_change_option([incomplete.LOST_VALUES], launcher.has_started_program)
-        self.completeness = CompletenessCheck(self._newest_complete_step, flag, log)
+        self.completeness = CompletenessCheck(self._newest_complete_step, log)
         self._postponed_at: float | None = None
         """Since when a due checkpoint has been waiting for a peer that heals."""
         self._is_postponed = False
@@ -327,8 +325,8 @@ class CheckpointManager:
         step = 0
         if self.ranks.rank == 0:
             local = checkpoint_files.usable_checkpoints(self.run_dir, self.loader.damaged)
-            # A group that has taken over from another host may have no checkpoint on its disk.
-            step = (incomplete.newest_complete_step(local) or 0) if local else self.loader.stored_step
+            # A group that has taken over from another host lacks the earlier checkpoints on its disk.
+            step = max(incomplete.newest_complete_step(local) or 0, self.store.complete_step if self.store else 0)
         return self.ranks.first(step)
 
     def save_now(self, step: int, get_state: Callable[[], StateSnapshot]) -> None:

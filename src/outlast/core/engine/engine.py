@@ -543,7 +543,7 @@ class Engine:
             Whether this group has marked the run as finished.
 
         Raises:
-            UserError: The run is unfinished, and none of its checkpoints is complete.
+            UserError: The run is unfinished, and its checkpoint lacks a value, so that a restart would be rejected.
         """
         if self.step and self.step == self._left_to_peers_at:  # a script's stop calls this twice
             return False
@@ -573,7 +573,7 @@ class Engine:
         )
         departure = drive(store_last_step(group), last.perform)
         self._left_to_peers_at = self.step if departure.relies_on_peers else 0
-        if uploads and not is_finished and self.checkpoints.completeness.is_fatal:
+        if uploads and not is_finished and not self.checkpoints.completeness.can_resume:
             raise UserError(self.checkpoints.completeness.problem)
         return departure.has_marked_done
 

@@ -10,6 +10,8 @@ from outlast.core.run_dir.run_identity import Metadata
 
 LOST = "lost"
 """The metadata key that marks an incomplete checkpoint. Its value is a clause that says what is missing."""
+REMEDY = "lost_remedy"
+"""The metadata key of the sentences that tell the user what to do about that."""
 STEP_S = "step_s"
 """The metadata key of the seconds that a step has taken before an incomplete checkpoint. A run's last checkpoint
 lacks it, so that a finished run isn't trained again."""
@@ -38,11 +40,3 @@ def skipped_steps(checkpoints: Mapping[int, Metadata], allow_change: Collection[
     """Return the steps of the incomplete checkpoints that a resume skips, with what each lacks."""
     resumed = resume_step(checkpoints, allow_change)
     return {step: checkpoints[step][LOST] for step in sorted(checkpoints) if step > resumed}
-
-
-def describe_remedy(flag: str) -> str:
-    """Return the sentence with which each message about a lost value ends, given the spelling of `LOST_VALUES`."""
-    return (
-        "Create such a value before training, or derive it from the step number. To continue from the newest "
-        f"checkpoint anyway, with the value starting afresh at each resume, pass {flag}"
-    )

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir import checkpoint_files, incomplete
 
 
 class PinnedCheckpoint:
@@ -30,7 +30,8 @@ class PinnedCheckpoint:
     def newest_before(cls, run_dir: Path, step: int) -> "PinnedCheckpoint | None":
         """Return the newest intact checkpoint of an earlier step that wasn't rolled back, if there is one."""
         for earlier in (each for each in checkpoint_files.checkpoint_steps(run_dir) if each < step):
-            if checkpoint_files.is_valid(run_dir, earlier):
+            is_incomplete = (checkpoint_files.read_metadata(run_dir, earlier) or {}).get(incomplete.LOST)
+            if checkpoint_files.is_valid(run_dir, earlier) and not is_incomplete:
                 with suppress(OSError, ValueError):  # it has just been pruned
                     return cls(run_dir, earlier)
         return None

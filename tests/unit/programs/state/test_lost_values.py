@@ -5,6 +5,7 @@ import re
 import pytest
 from tracked_scripts import train, train_until
 
+from outlast.core.checkpoint import completeness
 from outlast.core.events import read_events
 from outlast.core.run_dir import incomplete
 from outlast.core.run_dir.checkpoint_files import checkpoint_steps
@@ -27,6 +28,10 @@ LOST = {
         "setup": f"{NATIVE}value = None",
         "update": "if step <= 2:\n    value = Native(1)",
         "result": "value.n",
+    },
+    "a variable that each step computes from itself": {
+        "setup": f"{NATIVE}value = Native(0)",
+        "update": "value = Native(value.n + 1)",
     },
     "a replaced attribute": {
         "setup": f"{NATIVE}meter = Meter(); meter.value = Native(0)",
@@ -70,6 +75,11 @@ HARMLESS = {
         "head": "meter.value = Native(0)",
         "update": "meter.value.n += 1; meter.total += meter.value.n",
         "result": "meter.total",
+    },
+    "a figure and a hook's handle": {
+        "setup": "from matplotlib.figure import Figure; meter = Meter()",
+        "tail": "meter.axes = Figure().subplots()\n"
+        "meter.handle = model.register_forward_hook(print); meter.handle.remove()",
     },
     "a cache": {
         "setup": f"{NATIVE}meter = Meter(); meter.value = None",
@@ -147,15 +157,23 @@ def test_a_resume_returns_to_the_last_complete_checkpoint(tmp_path, capsys):
 
 
 def test_a_resume_that_would_repeat_too_much_is_rejected_and_keeps_everything(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(incomplete, "MAX_REPEATED_S", 0.0)
-    train_until(tmp_path, LATE, 7, checkpoint_every=4)
+    for module in (incomplete, completeness):
+        monkeypatch.setattr(module, "MAX_REPEATED_S", 0.0)
+    assert "A restart is rejected" in rejection(capsys, tmp_path, LATE, stop=7, checkpoint_every=4)
     assert FLAG in rejection(capsys, tmp_path, LATE)
     train(tmp_path, LATE, allow_change=["lost_values"])
     assert "resumed from step 7" in capsys.readouterr().out
 
 
-def test_a_value_that_was_taken_for_a_cache_must_come_back_before_the_run_finishes(tmp_path, capsys):
-    lines = {"setup": f"{NATIVE}value = None", "update": "if step == 3:\n    value = Native(1)", "result": "value"}
+def test_a_value_that_was_taken_for_a_cache_must_come_back_with_its_contents(tmp_path, capsys):
+    lines = {"setup": f"{NATIVE}value = None", "update": "value = value or Native(int(step))"}
+    train_until(tmp_path, lines, 6)
+    assert "value (training has made another one" in rejection(capsys, tmp_path, lines)
+
+
+@pytest.mark.parametrize("is_assigned", ["step == 3", "step <= 4"])
+def test_a_value_that_was_expected_back_must_come_before_the_run_finishes(tmp_path, capsys, is_assigned):
+    lines = {"setup": f"{NATIVE}value = None", "update": f"if {is_assigned}:\n    value = Native(1)", "result": "value"}
     for stop in (4, 8):
         train_until(tmp_path, lines, stop)
     for _ in range(2):

@@ -255,7 +255,7 @@ def test_the_leader_knows_of_changes_that_it_has_yet_to_report():
 def test_a_value_that_no_checkpoint_holds_is_named_and_causes_no_rollback():
     first, second = Group(), Group()
     train(assign_in_step_3([len]), range(1, 5), first, second)
-    assert first.tracker.state().expected_names == ["callback.extra"]
+    assert [*first.tracker.state().expected] == ["callback.extra"]
     assert not second.tracker.main.lacking
 
 

@@ -82,6 +82,8 @@ class StoreSync:
         """The valid checkpoints that the remote store had when it was last listed."""
         self.newest_step = 0
         """The highest of their steps that a restart would resume from, or 0."""
+        self.complete_step = 0
+        """The highest of their steps whose checkpoint lacks no value, or 0."""
         self.error = ""
         """The error message of the last upload attempt, or "" if it succeeded."""
         self.is_foreign = False
@@ -291,6 +293,7 @@ class StoreSync:
         rollbacks = self.store.log_rollbacks(rollback_log.read_all(self.run_dir))
         valid = valid_checkpoints(steps, rollbacks)
         self.stored = frozenset(map(CommitId.of, valid.values()))
+        self.complete_step = newest_complete_step(valid) or 0
         self._listed_at = time.monotonic()
         newest = max(valid, default=0)
         is_usable = newest > self._downloader.unusable_step and not fork_between(valid[newest], identity)

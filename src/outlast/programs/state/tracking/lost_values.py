@@ -4,10 +4,10 @@ Python doesn't show when an attribute is read. So a value that can't be stored c
 
 - It belongs to the process, as a file does, or a library makes it on demand. `Record.is_optional` says so.
 - It is in a variable that the script assigns before it reads it again.
-- A restarted process makes it too, in every step or in code that it repeats on its way back.
-- It is the only value that its place has ever had, as that of a cache is.
+- Code that a restarted process repeats on its way back has made it.
+- Each step replaces it, or it is the only value that its place has ever had, as that of a cache is.
 
-A cache is only *expected* to come back, so a resumed run doesn't finish unless it has. See `LostValues.missing`.
+The last kind is only *expected* to come back, so a resumed run doesn't finish unless it has. See `LostValues.missing`.
 """
 
 import weakref
@@ -54,8 +54,7 @@ class _Slot:
     @classmethod
     def of(cls, change: Change) -> "_Slot":
         """Return the place that a change has assigned to, before that change."""
-        was_empty = change.old is None or change.old is MISSING
-        return cls(change.entry, change.key, lambda: None, num_values=0 if was_empty else 1)
+        return cls(change.entry, change.key, lambda: None, num_values=int(_had_value(change)))
 
     def update(self, value: Any) -> bool:
         """Note the present value, and return whether it is another than before."""
@@ -75,15 +74,18 @@ class LostValues:
 
     Attributes:
         problems: The name of each lost value -> a clause that says why, as of the last examination.
-        expected: The names of the values that can't be stored, and that are taken for caches.
+        expected: The name of each value that a restarted process is expected to make again -> a hash of its storable
+            parts, or "" if each step gives it others.
         missing: Those of an earlier process that this one hasn't made, as of the last examination.
+        altered: The names of those that it has made with other parts, so that they weren't caches.
     """
 
     def __init__(self, program: TrackedProgram) -> None:
         self._program = program
         self.problems = dict[str, str]()
-        self.expected = list[str]()
-        self.missing = set[str]()
+        self.expected = dict[str, str]()
+        self.missing = dict[str, str]()
+        self.altered = list[str]()
         self._slots = dict[str, _Slot]()
         self._late_modules = list[Snapshot]()
         self._out_of_sight = dict[str, str]()
@@ -129,8 +131,11 @@ class LostValues:
         """
         program = self._program
         self.problems = self._out_of_sight | self._changes_in_late_modules()
-        self.expected = []
-        self.missing -= {record.name for record in records}
+        self.expected = {}
+        for record in records:
+            digest = self.missing.pop(record.name, "")
+            if digest and digest != record.digest():
+                self.altered.append(record.name)
         earlier_slots, self._slots = self._slots, {}
         marked = list[Record]()
         for change, record in zip(changes, records, strict=True):
@@ -155,21 +160,15 @@ class LostValues:
         slot.update(change.value)
         slot.is_optional = record.is_optional
         slot.digest = slot.digest or record.digest()
-        is_remade = slot.remade_at_depth is not None
-        if record.problem == ITERATOR:  # one that lasts longer than a step has a position, wherever it was made
-            is_made_again = slot.is_renewed or is_first_step
-            is_cache = False
-        else:
-            is_made_again = slot.is_renewed or is_remade or is_first_step
-            is_cache = slot.num_values == 1
-        # A resume restores the storable parts of a value only if the process has made it by then.
-        loses_edits = slot.digest != record.digest() and not is_remade
-        if loses_edits or not (is_made_again or is_cache or record.is_optional):
+        if slot.remade_at_depth is not None and record.problem != ITERATOR:  # a resume then restores its storable parts
+            return record._replace(is_optional=record.is_optional or change.is_new_variable)
+        is_edited = slot.digest != record.digest()
+        if is_edited or not (record.is_optional or _may_come_back(slot, change, record, is_first_step)):
             self.problems[record.name] = record.problem
         elif change.is_new_variable:  # Python raises an exception if the script reads it before it is made
             return record._replace(is_optional=True)
-        elif not (record.is_optional or slot.is_renewed or is_remade):
-            self.expected.append(record.name)
+        elif not record.is_optional:
+            self.expected[record.name] = "" if slot.is_renewed or is_first_step else slot.digest
         return record
 
     def _native_owner(self, change: Change) -> Entry | None:
@@ -202,7 +201,7 @@ class LostValues:
         return [(slot, member(views[id(slot.owner)], slot.key)) for slot in slots]
 
 
-def describe_lost(problems: Mapping[str, str]) -> str:
+def describe_problems(problems: Mapping[str, str]) -> str:
     """Return a clause about some lost values, or "" if there are none."""
     names_by_problem = dict[str, list[str]]()
     for name, problem in problems.items():
@@ -211,6 +210,21 @@ def describe_lost(problems: Mapping[str, str]) -> str:
         return ""
     clauses = [f"{summarize(names)} ({problem})" for problem, names in names_by_problem.items()]
     return f"training changes what can't be stored: {join_some(clauses, _MAX_DESCRIBED)}"
+
+
+def _may_come_back(slot: _Slot, change: Change, record: Record, is_first_step: bool) -> bool:
+    """Return whether a restarted process may make a value again without the help of the checkpoint."""
+    # The script may read this variable before it assigns it, and would then continue from its initial value.
+    if change.entry.kind is Kind.VARIABLES and _had_value(change) and record.problem != ITERATOR:
+        return False
+    if slot.is_renewed or is_first_step:
+        return True
+    # An iterator that lasts longer than a step has a position.
+    return slot.num_values == 1 and record.problem != ITERATOR
+
+
+def _had_value(change: Change) -> bool:
+    return change.old is not None and change.old is not MISSING
 
 
 def _needs_slot(change: Change, record: Record) -> bool:

@@ -29,6 +29,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.hooks import RemovableHandle
 
 from outlast.core.gradients.numerics.rng import GENERATORS, load_generator_states
 from outlast.utils.module_wrappers import unwrap
@@ -47,15 +48,19 @@ MISSING: Any = object()
 _SCALARS = (type(None), int, float, complex, str, bytes, np.generic, Enum)
 _VALUES = (*_SCALARS, range, frozenset, PurePath, torch.dtype, torch.device, datetime.timedelta, *TEXT_TYPES)
 _HANDLES = (io.IOBase, socket.socket, threading.Thread, type(threading.Lock()), type(threading.RLock()))
-_RESOURCES = (*_HANDLES, BaseProcess, logging.Filterer, random.SystemRandom, np.memmap, torch.Stream, torch.Event)
+_RESOURCES = (
+    *(*_HANDLES, BaseProcess, logging.Filterer, random.SystemRandom, np.memmap),
+    *(torch.Stream, torch.Event, RemovableHandle),
+)
 _OWNERS = (nn.Module, Optimizer, Dataset, Sampler, DataLoader, Wrapper, types.CellType)
 _CODE = (type, types.ModuleType, types.FunctionType)
 _RECORDS = (types.SimpleNamespace, argparse.Namespace, UserDict, UserList, functools.partial, types.MethodType)
 _OPAQUE_PACKAGES = (
     *("accelerate.", "torch._", "torch.distributed.", "torch.profiler.", "torchtitan.", "IPython.", "_pytest."),
-    *("matplotlib.", "wandb."),
 )
-"""Packages that are known to run a process or to draw and log, whose objects don't all show that by what they hold."""
+"""Packages that are known to run a process, whose objects don't all show that by what they hold."""
+_DRAWING_PACKAGES = ("matplotlib.", "wandb.")
+"""Packages that draw and log, so that all of their objects belong to the process."""
 _LOGGERS = "lightning.fabric.loggers."
 _C_DATA = (ctypes._SimpleCData, ctypes.Array, ctypes.Structure)
 MAX_C_DATA_BYTES = 1 << 20
@@ -166,6 +171,8 @@ class Scope:
         is_native = not (cls.__dictoffset__ or hasattr(cls, "__slots__"))
         if is_table(value):
             return Kind.OPAQUE
+        if module.startswith(_DRAWING_PACKAGES):
+            return Kind.RESOURCE
         is_excluded = module.startswith(_OPAQUE_PACKAGES) or (module.startswith(_LOGGERS) and not self.tracks_loggers)
         if is_native or is_excluded or (is_standard and hasattr(cls, "__exit__")):
             return Kind.RESOURCE if holds_resource(value) else Kind.OPAQUE

@@ -39,7 +39,7 @@ class TrackedState:
         withheld_names: The values of the stateful objects that are stored without a secret that training has obtained.
         start_times: The result of `StartTimes.export`.
         lost: See `LostValues.problems`.
-        expected_names: See `LostValues.expected`.
+        expected: See `LostValues.expected`.
         allows_lost: Whether the user has let lost values start afresh at each resume.
     """
 
@@ -54,7 +54,7 @@ class TrackedState:
     withheld_names: Sequence[str] = ()
     start_times: Mapping[str, Sequence[float]] = field(default_factory=dict)
     lost: Mapping[str, str] = field(default_factory=dict)
-    expected_names: Sequence[str] = ()
+    expected: Mapping[str, str] = field(default_factory=dict)
     allows_lost: bool = False
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:

@@ -29,7 +29,7 @@ from torch.optim import Optimizer
 
 from outlast.config.context import remedies
 from outlast.core.checkpoint.state_dict import StoredState
-from outlast.core.run_dir.incomplete import LOST, LOST_VALUES, describe_remedy
+from outlast.core.run_dir.incomplete import LOST, LOST_VALUES, REMEDY
 from outlast.errors import UserError
 from outlast.programs.migrations.attributes import EarlierFormat
 from outlast.programs.state.stateful_objects import StatefulObjects, display_name
@@ -37,7 +37,7 @@ from outlast.programs.state.tracking.derived_tensors import DerivedTensors
 from outlast.programs.state.tracking.early_changes import EarlyChanges
 from outlast.programs.state.tracking.frames import user_frames
 from outlast.programs.state.tracking.hook_flags import HookFlags
-from outlast.programs.state.tracking.lost_values import LostValues, describe_lost
+from outlast.programs.state.tracking.lost_values import LostValues, describe_problems
 from outlast.programs.state.tracking.main_values import MainValues, Report
 from outlast.programs.state.tracking.objects import MISSING, Kind, holds_resource
 from outlast.programs.state.tracking.ownership import DIFFERS, Comparison, is_changed_by_first, is_listed, summarize
@@ -70,6 +70,7 @@ _WITHHELD = (
     "a placeholder there. Obtain it again after a restart, or rename its variable if it is no secret"
 )
 _UNSEEN_OPTIMIZER = "none of the script's variables leads to this optimizer"
+_ALTERED = "training has made another one since the restart"
 _NOT_REMADE = "training hasn't made it again since the restart"
 _HASHING_SHARE = 0.01
 """The share of the run's time that may go to hashing large values. Only the start and exported states may exceed it."""
@@ -226,6 +227,9 @@ class StateTracker:
         """Note that an update has ended, and return whether the values were examined.
 
         They are after a process's first two steps, at checkpoints and at powers of two.
+
+        Raises:
+            UserError: A value that was taken for a cache has come back with other contents.
         """
         self.hint = self.hint if self.loaded else ""
         self.loaded = self.summary = self._records = self._committed = None
@@ -238,6 +242,7 @@ class StateTracker:
             ranks = self._objects.ranks
             records, self.summary = self._examine()
             self._records = records if is_complete else None
+            self._check_lost(dict.fromkeys(self.lost.altered, _ALTERED))
             self._hook_flags.mark_examined()
             self.compare([] if ranks.layout else ranks.all(self.summary), "ranks")  # each rank of a mesh saves its own
         self.program.clocks.is_starting = self.num_commits < 2
@@ -319,7 +324,7 @@ class StateTracker:
             withheld_names=sorted(map(display_name, self._objects.references.withheld)),
             start_times=self._start_times.export(),
             lost=self._lost_values(),
-            expected_names=[*self.lost.expected, *sorted(self.lost.missing)],
+            expected=self.lost.expected | self.lost.missing,
             allows_lost=self.starts_afresh,
         )
 
@@ -330,8 +335,8 @@ class StateTracker:
 
     def completeness(self, state: TrackedState) -> dict[str, str]:
         """Return the metadata that marks a checkpoint as incomplete, if it is. All ranks call this together."""
-        lost = self._objects.ranks.error("" if self.starts_afresh else describe_lost(state.lost))
-        return {LOST: lost} if lost else {}
+        lost = self._objects.ranks.error("" if self.starts_afresh else describe_problems(state.lost))
+        return {LOST: lost, REMEDY: _lost_remedy()} if lost else {}
 
     def discard_records(self) -> None:
         """Make `state` examine the values again, because the caller has changed one since the last commit."""
@@ -453,6 +458,8 @@ class StateTracker:
         self.loaded = state = TrackedState.read(stored, self._objects.parameters().values(), functions)
         self.starts_afresh |= state.allows_lost
         self._check_lost(state.lost)
+        if not (state.lost or self.starts_afresh) and stored.facts.get(LOST):  # only another rank had the value
+            raise _lost_error(stored.facts[LOST])
         self._epoch_starts = dict(state.epoch_starts)
         self._guards = dict(state.guards)
         self._digests = {record.name: record.digest() for record in state.records}
@@ -472,8 +479,7 @@ class StateTracker:
         """Reject a loaded state that lacks some values, unless the user has allowed that, or has excluded them."""
         problems = {name: problem for name, problem in problems.items() if self.program.is_tracked(name)}
         if problems and not self.starts_afresh:
-            remedy = describe_remedy(remedies.allow_change([LOST_VALUES]))
-            raise UserError(f"the run can't continue as it would have: {describe_lost(problems)}. {remedy}")
+            raise _lost_error(describe_problems(problems))
         self.report(problems, "notice: {} couldn't be stored, and starts afresh")
 
     def restored_library_names(self) -> list[str]:
@@ -513,7 +519,7 @@ class StateTracker:
         failed = program.apply(records, state.roots)
         self._unrestored = [record.name for record in failed if not (record.is_optional or record.problem)]
         applied = {record.name for record in records} - {record.name for record in failed}
-        self.lost.missing = {*state.expected_names} - applied
+        self.lost.missing = {name: digest for name, digest in state.expected.items() if name not in applied}
         self._start_times.restore(state.start_times, changed={record.name for record in state.records})
         self.report(withheld := _withheld_names(state), _WITHHELD)
         self.report(sorted(program.lacking_secrets.difference(withheld)), _LACKING_SECRET)
@@ -525,6 +531,17 @@ class StateTracker:
             self.report(flags, "not restoring {}: it was set together with something that this process must set up")
         if names := summarize(record.name for record in records if not (record.problem or record.is_optional)):
             self.hint = f"these were just restored: {names}. If one belongs to the process, pass {_untracked()}"
+
+
+def _lost_error(lost: str) -> UserError:
+    return UserError(f"the run can't continue as it would have, because {lost}. {_lost_remedy()}")
+
+
+def _lost_remedy() -> str:
+    return (
+        f"Create such a value before training, or if it doesn't matter, pass {_untracked()}. To continue from the "
+        f"newest checkpoint anyway, with all such values starting afresh, pass {remedies.allow_change([LOST_VALUES])}"
+    )
 
 
 def _withheld_names(state: TrackedState) -> list[str]:
