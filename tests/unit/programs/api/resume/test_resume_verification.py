@@ -14,8 +14,10 @@ from outlast.core.events import read_events
 from outlast.core.parallel.determinism import ALL_KERNELS_ALLOWED
 from outlast.errors import EXIT_REFUSED
 from outlast.programs.api.resume.round_verification import find_harmless_cause
+from outlast.programs.effects import discarded_steps
 from outlast.programs.loops.step_record import StepRecord
 from outlast.programs.loops.verification import RecordedStep
+from outlast.utils.files.open_files import files_open_for_writing
 
 SCHEDULER = {
     "setup": "count = 0",
@@ -24,6 +26,13 @@ SCHEDULER = {
 EVALUATION = "if step == 3:\n    with torch.no_grad():\n        model.eval()(x), model.train()\n    assert not STOP"
 VERIFIED = "verified, bitwise as without faults"
 NONDETERMINISTIC = f"run._engine.reproducibility.note_nondeterminism({ALL_KERNELS_ALLOWED!r})"
+
+
+@pytest.fixture(autouse=True)
+def without_pytests_files(monkeypatch):
+    """Hide the files that are open already, such as pytest's output, which would shorten the step after a stop."""
+    earlier = files_open_for_writing()
+    monkeypatch.setattr(discarded_steps, "files_open_for_writing", lambda: files_open_for_writing() - earlier)
 
 
 def interrupt(folder, lines, step, stops, **options):
