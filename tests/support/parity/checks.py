@@ -90,6 +90,8 @@ def check_identity(program: Program, folder: Path, reference: Recorder) -> None:
     with closing(InProcessHeal(program.heal_step)) as heal:
         with heal.donating():
             stopped = record(other, folder / "donor", StoppingRecorder())
+        for phase in updates(program, [program.stop_step + 1]):  # a stop may make that step too, and discards it
+            stopped.states.pop(phase, None)
         compare("the donor", stopped, range(1, program.stop_step + 1))
         resumed = record(other, folder / "donor")
         repeated = [1] * (program.frontend in LOOPS and 1 in resumed.states)  # a custom loop's check of its data

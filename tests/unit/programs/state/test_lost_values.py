@@ -3,8 +3,10 @@
 import re
 
 import pytest
+import torch
 from tracked_scripts import train, train_until
 
+import outlast
 from outlast.core.checkpoint import completeness
 from outlast.core.events import read_events
 from outlast.core.run_dir import incomplete
@@ -193,3 +195,16 @@ def test_a_value_that_was_expected_back_must_come_before_the_run_finishes(tmp_pa
 def test_which_checkpoint_is_resumed(newest, allow_change, expected):
     checkpoints = {10: {}, 20: {}, 30: {"lost": "x", "step_s": 1}, 50: {"lost": "x", **newest}}
     assert incomplete.resume_step(checkpoints, allow_change) == expected
+
+
+@pytest.mark.parametrize("wrap", [lambda run: (step for step in run), lambda run: filter(None, run)])
+def test_an_iterator_around_the_runs_steps_is_no_loss(tmp_path, wrap):
+    model = torch.nn.Linear(1, 1)
+    with outlast.run(tmp_path, model, data=[torch.ones(1)] * 6, steps=6, checkpoint_every=2) as run:
+        steps = wrap(run)
+        for step in steps:
+            for x in step:
+                model(x).sum().backward()
+            model.zero_grad()
+        assert not [*steps]
+    assert checkpoint_steps(tmp_path)[0] == 6

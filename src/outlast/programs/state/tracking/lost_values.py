@@ -3,15 +3,16 @@
 Python doesn't show when an attribute is read. So a value that can't be stored counts as lost unless it is one of these:
 
 - It belongs to the process, as a file does, or a library makes it on demand. `Record.is_optional` says so.
-- It is in a variable that the script assigns before it reads it again.
+- It is in a variable that the script assigns before it reads it again, or it only passes on the run's steps.
 - Code that a restarted process repeats on its way back has made it.
 - Each step replaces it, or it is the only value that its place has ever had, as that of a cache is.
 
 The last kind is only *expected* to come back, so a resumed run doesn't finish unless it has. See `LostValues.missing`.
 """
 
+import gc
 import weakref
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,12 +20,13 @@ from outlast.programs.state.tracking.objects import MISSING, Kind, is_native_or_
 from outlast.programs.state.tracking.ownership import summarize
 from outlast.programs.state.tracking.program import TrackedProgram
 from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record
-from outlast.programs.state.tracking.snapshot import Change, Entry, Snapshot, is_exhausted, member
+from outlast.programs.state.tracking.snapshot import Change, Entry, Snapshot, is_exhausted, is_own_iterator, member
 from outlast.utils.messages.formatting import join_some
 
 _NATIVE_STATE = "keeps state in native code or in other processes"
 _LATE_MODULE = "is in a module that was imported during training"
 _MAX_DESCRIBED = 3
+_MAX_WRAPPERS = 4
 
 
 @dataclass
@@ -144,7 +146,7 @@ class LostValues:
             is_recreated = record.name in recreated and record.problem != ITERATOR
             if not record.problem or is_recreated or program.has_state_dict(change):
                 marked.append(record)
-            elif program.is_dead(change):
+            elif program.is_dead(change) or (record.problem == ITERATOR and _wraps_loop(change)):
                 marked.append(record._replace(is_optional=True))
             elif _needs_slot(change, record):
                 slot = earlier_slots.get(record.name) or _Slot.of(change)
@@ -221,6 +223,19 @@ def _may_come_back(slot: _Slot, change: Change, record: Record, is_first_step: b
         return True
     # An iterator that lasts longer than a step has a position.
     return slot.num_values == 1 and record.problem != ITERATOR
+
+
+def _wraps_loop(change: Change) -> bool:
+    """Return whether an iterator passes on the run's steps, so that its position is the run's."""
+    parts = [change.entry.value if change.value is MISSING else change.value]
+    for _ in range(_MAX_WRAPPERS):
+        iterators = [part for part in parts if isinstance(part, Iterator)]
+        # The tracker runs while the script waits for its next step, and so inside any generator that delivers that.
+        if any(is_own_iterator(each) or getattr(each, "gi_running", False) for each in iterators):
+            return True
+        held = gc.get_referents(*iterators)
+        parts = [part for each in held for part in (each if type(each) is tuple else [each])]
+    return False
 
 
 def _had_value(change: Change) -> bool:
