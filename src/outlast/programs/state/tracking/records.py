@@ -405,7 +405,7 @@ class RecordWriter(_References, Encoder):
         if cls.__module__ == "builtins":
             raise UnsupportedValue
         hidden = self.snapshot.scope.hidden_attributes(value)
-        if record_types.has_state_methods(cls, self.snapshot.scope) and not self._can_store(contents, value):
+        if record_types.has_state_methods(cls, self.snapshot.scope) and not self._can_store(contents | hidden, value):
             state = value.__getstate__()
             if self._can_store({"state": state}, value):
                 return record_types.encode_state(self, value, state)
