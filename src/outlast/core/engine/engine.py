@@ -622,6 +622,7 @@ class Engine:
             "changes": self.changes,
             "ranks": self.ranks.size,
             **({"nondeterminism": self.reproducibility.nondeterminism} if self.reproducibility.nondeterminism else {}),
+            **({"worst_resume": self.reproducibility.worst_resume} if self.reproducibility.worst_resume else {}),
             **self.shares.metadata(),
             **self.state.metadata(),
             **self.coordinator.metadata(),
@@ -633,6 +634,7 @@ class Engine:
         self.consecutive_skips = metadata["skipped_in_a_row"]
         self.changes = metadata["changes"]
         self.reproducibility.note_nondeterminism(metadata.get("nondeterminism", ""))
+        self.reproducibility.load_worst_resume(metadata.get("worst_resume"))
         self.shares.load_metadata(metadata)
         self.coordinator.load_metadata(metadata)
         self.sync.load_metadata(metadata)

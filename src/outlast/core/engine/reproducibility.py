@@ -5,13 +5,15 @@ from collections.abc import Callable, Sequence
 import torch
 
 from outlast.config import Settings
-from outlast.core.events import EventLog
+from outlast.core.events import EventLog, kinds
 from outlast.core.gradients.numerics.host_description import gpu_differences
 from outlast.core.gradients.numerics.rounding import OTHER_ROUNDING, VARYING_ROUNDING, likely_kernels
 from outlast.core.parallel import Ranks
 from outlast.core.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterministic_operation
 from outlast.utils.messages.startup_notices import StartupNotice
 
+_RESUME_RESULTS = ("bitwise", "unverified", "inexact")
+"""From the best to the worst."""
 _NO_KERNEL = "has no deterministic kernel"
 
 
@@ -33,6 +35,8 @@ class Reproducibility:
         nondeterminism: Why the run isn't reproducible, or "". It is equal on all ranks, and turns off the checks that
             compare recomputed results.
         varies_beyond_rounding: Whether any reason that this rank knows of is more than a kernel's rounding.
+        worst_resume: The fields of the first `resume_check` event with the run's worst result, unless that is
+            "bitwise". Checkpoints keep them, because another host doesn't have the earlier events.
         gpu_difference: A suffix for messages about a mismatch, or "". It says how the GPUs or their kernel libraries
             differ between the groups, or from those of the resumed checkpoint.
     """
@@ -47,6 +51,19 @@ class Reproducibility:
         self.nondeterminism = self.gpu_difference = ""
         self._suspected_nondeterminism = ""
         self.varies_beyond_rounding = False
+        self.worst_resume: kinds.ResumeCheck | None = None
+
+    def note_resume(self, check: kinds.ResumeCheck) -> None:
+        """Log the result of a resume's check."""
+        self._event_log().emit("resume_check", **check)
+        worst = self.worst_resume["result"] if self.worst_resume else "bitwise"
+        if _RESUME_RESULTS.index(check["result"]) > _RESUME_RESULTS.index(worst):
+            self.worst_resume = check
+
+    def load_worst_resume(self, check: kinds.ResumeCheck | None) -> None:
+        """Adopt the `worst_resume` of a loaded state."""
+        if check and check != self.worst_resume:
+            self.note_resume(check)
 
     def suspect_nondeterminism(self, reason: str) -> None:
         """Record why this rank takes the run not to be reproducible, for `share_nondeterminism`."""

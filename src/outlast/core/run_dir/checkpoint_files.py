@@ -382,7 +382,7 @@ def check_changes(
             elif any(map(is_job_entry, rejected)):
                 purpose = "to keep that run's weights anyway"
             if any(map(is_job_entry, rejected)):
-                purpose += " (what differs at every launch can be declared so from the first)"
+                purpose += " (if this differs at every launch, keep the flag in the command)"
             remedy += f"; {purpose}{_risk_of(out, has_other_weights_and_steps)}: {change}"
         if {*rejected} <= {*HARDWARE_ENTRIES}:
             remedy += f"; on another type of GPU or CPU: outlast launch --{MIXED_HARDWARE}"

@@ -261,6 +261,7 @@ class ScriptTraining:
         if not self.ending:
             self._structure.before_microbatches()
             self._verifier.allows_lost = self._tracker.starts_afresh
+            self._verifier.lacks_values = bool(self._tracker.loaded and self._tracker.loaded.lost)
             self._verifier.on_resume(self._advice, self._tracker.restore)
         self._loaders.end_comparison()
         self._tracker.program.frames.release_values()

@@ -116,9 +116,11 @@ class StepVerifier:
 
     Attributes:
         allows_lost: Whether the user has let lost values start afresh, which may explain any difference.
+        lacks_values: Whether one has done so at this resume.
     """
 
     allows_lost = False
+    lacks_values = False
     num_records = NUM_VERIFIED_STEPS
     """How many records follow a checkpoint."""
 
@@ -431,7 +433,9 @@ class StepVerifier:
         self._report("unverified", reason)
 
     def _report(self, result: kinds.ResumeResult, reason: str) -> None:
-        self._engine.events.emit("resume_check", step=self._check.step, result=result, reason=reason)
+        if self.lacks_values and result != "inexact":
+            result, reason = "inexact", "a value that couldn't be stored has started afresh"
+        self._engine.reproducibility.note_resume({"step": self._check.step, "result": result, "reason": reason})
 
     # Recording -------------------------------------------------------------------------------------
 

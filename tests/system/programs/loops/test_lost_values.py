@@ -7,6 +7,8 @@ import pytest
 from cases import in_release
 from own_loops.forks import Script
 
+from outlast.core.events import read_events
+from outlast.core.events.resume_checks import CheckedResume, describe_resumes
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from tests.system.programs.loops.test_launch import SETUP, launch, plain_result, write
 
@@ -82,3 +84,19 @@ def test_a_cycle_whose_random_batches_cannot_be_made_again_is_lost(tmp_path: Pat
     loop = "batches = itertools.cycle(DataLoader(Noisy(4 * 270), 4))\nfor step in range(280):\n"
     outcome = Script(tmp_path, f"{SETUP}{loop}    update(next(batches))\nfinish(model)").run(275)
     assert outcome.code == EXIT_REFUSED and "the DataLoader of Noisy" in outcome.output, outcome.output
+
+
+def test_a_later_resume_on_another_host_does_not_call_the_run_bitwise(tmp_path: Path) -> None:
+    loop = "scale = 1\nfor step in range(12):\n    update(torch.randn(4, 4) * scale)\n    stepped()\nfinish(model)"
+    script = Script(tmp_path, SETUP + loop)
+    script.run(3, fault_after=6)
+    script.edit(SETUP + loop.replace("scale = 1", "scale = 2"))
+    script.run(3, fault_after=6, **{"checkpoint.allow_change": ("computation",)})
+    shutil.rmtree(script.run_dir / "events")
+    assert "verified the resume" in script.run(3).output
+    assert describe_resumes(resume_checks(script.run_dir)).startswith("continued, but not bitwise, since step 4")
+
+
+def resume_checks(run_dir: Path) -> list[CheckedResume]:
+    events = [event for event in read_events(run_dir) if event["kind"] == "resume_check"]
+    return [CheckedResume(*(event[field] for field in CheckedResume._fields)) for event in events]

@@ -7,6 +7,7 @@ import torch
 from tracked_scripts import train, train_until
 
 import outlast
+from outlast.audit import audit
 from outlast.core.checkpoint import completeness
 from outlast.core.events import read_events
 from outlast.core.run_dir import incomplete
@@ -39,6 +40,7 @@ LOST = {
         "setup": f"{NATIVE}meter = Meter(); meter.value = Native(0)",
         "update": "if step == 3:\n    meter.value = Native(1)",
     },
+    "a hash": {"setup": "import hashlib; value = hashlib.sha256()", "update": "value.update(b'a')"},
     "a growing list": {"setup": f"{NATIVE}value = []", "update": "value.append(Native(1))"},
     "a variable whose existence the script tests": {
         "update": "if 'value' not in globals():\n    globals()['value'] = {'scale': os.getpid, 'count': 0}\n"
@@ -133,12 +135,13 @@ def test_a_stop_does_not_promise_a_resume_that_is_rejected_and_the_flag_is_neede
     train_until(tmp_path, lines, 6, allow_change=["lost_values"])
     assert "notice: value couldn't be stored, and starts afresh" in capsys.readouterr().out
     train(tmp_path, lines)
+    assert "not bitwise" in audit(read_events(tmp_path)).resumes
     assert "resumed from step 6" in capsys.readouterr().out
 
 
 def test_an_excluded_value_is_no_loss(tmp_path, capsys):
     lines = LOST["an iterator from before the loop"]
-    rejection(capsys, tmp_path, lines, stop=2)
+    assert "untracked=['value']" in rejection(capsys, tmp_path, lines, stop=2)
     train(tmp_path, lines, untracked=["value"], checkpoint_every=1)
 
 

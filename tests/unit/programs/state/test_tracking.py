@@ -256,6 +256,11 @@ RESTORED = {
         "if step >= 2:\n    mean.update(step.loss); accuracy(torch.ones(1), torch.tensor([step % 2]))",
         "result": "mean.compute().item(), accuracy.compute().item()",
     },
+    "text buffers": {
+        "setup": "import io; report, late = io.StringIO(), None; write = report.write",
+        "update": "late = late or io.StringIO(); write(f'{step} '); print(step, file=late)",
+        "result": "report.getvalue(), late.getvalue()",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"

@@ -131,6 +131,7 @@ class ResumeVerifier(StepVerifier):
         self._before_update = None
         self._check = ResumeCheck("", 0, [], [])
         if is_checkpoint and self._state_id:
+            self.lacks_values = bool(self._tracker.loaded and self._tracker.loaded.lost)
             self.on_load(self._state_id)
         elif "check" in metadata:
             self._check = _check_from_json(metadata["check"])

@@ -147,6 +147,8 @@ class Scope:
             return kind
         if id(value) in self.skipped or issubclass(cls, self.opaque_types):
             return Kind.OPAQUE
+        if cls is io.StringIO and not value.closed:  # unlike a file's, its contents are only in this process
+            return Kind.OPAQUE
         if kind:
             return Kind.VARIABLES if cls is dict and "__builtins__" in value else kind
         if (memory := c_memory(value)) is not None:
@@ -430,6 +432,8 @@ def fill(target: Any, value: Any) -> None:
         target.attrs = value.attrs
     elif type(target) in (bytearray, array.array):
         target[:] = value
+    elif type(target) is io.StringIO:
+        target.__setstate__(value.__getstate__())  # pyright: ignore
     elif (memory := c_memory(target)) is not None:
         memory[:] = value
     elif target is not value:

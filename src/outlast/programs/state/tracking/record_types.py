@@ -6,6 +6,7 @@ the rest of that list. The tags and their fields are a stored format.
 
 import array
 import functools
+import io
 import json
 import math
 import os
@@ -17,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from tempfile import TemporaryDirectory
 from types import CellType, CodeType, FunctionType, MethodType
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
@@ -219,6 +220,18 @@ def encode_memory(writer: Writer, value: Any, memory: memoryview) -> list[Any]:
 def _decode_memory(reader: Reader, _: Place, typecode: str, elements: Any) -> Any:
     data = bytearray(reader.decode(elements))
     return array.array(typecode, data) if typecode else data
+
+
+def encode_text_buffer(writer: Writer, value: io.StringIO) -> list[Any]:
+    """Encode the text, the kind of newlines and the position of a `StringIO`."""
+    return ["text buffer", writer.encode(cast("Any", value.__getstate__())[:3])]
+
+
+@_decodes("text buffer")
+def _decode_text_buffer(reader: Reader, place: Place, state: Any) -> io.StringIO:
+    value = place.present if place.is_free and type(place.present) is io.StringIO else io.StringIO()
+    cast("Any", value).__setstate__((*reader.decode(state), None))
+    return value
 
 
 def encode_pandas(writer: Writer, value: Any) -> list[Any]:

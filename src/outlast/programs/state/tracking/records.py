@@ -15,6 +15,7 @@ A value is a JSON scalar, or a list that begins with a tag. These tags are added
 `record_types` has the tags of further types.
 """
 
+import io
 import json
 import re
 import weakref
@@ -415,7 +416,9 @@ class RecordWriter(_References, Encoder):
         return record_types.encode_object(self, value, contents, is_complete=False)
 
     def _whole(self, value: Any) -> list[Any]:
-        """Return a table or a byte array, which have no members that are tracked."""
+        """Return a table, a byte array or a text buffer, which have no members that are tracked."""
+        if type(value) is io.StringIO:
+            return record_types.encode_text_buffer(self, value)
         if tables.is_from_pandas(value):
             return record_types.encode_pandas(self, value)
         if (memory := raw_memory(value)) is None:

@@ -3,6 +3,8 @@
 import dataclasses
 import functools
 import gc
+import hashlib
+import io
 import itertools
 import math
 import operator
@@ -45,6 +47,7 @@ MAX_INSPECTED_ITEMS = 2048
 """How many items of a collection are inspected. Of a longer one, a sample is."""
 MAX_FIELDS = 2_000_000
 """How many fields of a long collection's items are compared besides that sample."""
+_HASH_TYPE = type(hashlib.sha256())
 MAX_HASHED_BYTES = 16 << 20
 """The size of the largest array or CPU tensor that is always compared completely. Of others, a sample is."""
 _MAX_NESTED_ITEMS = 20_000
@@ -653,7 +656,11 @@ def _hashed_part(array: Any, max_bytes: int) -> Any:
 
 
 def _opaque_signature(value: Any) -> Any:
-    """Return a hash of a table, a byte array or a ctypes object, or None for any other opaque object."""
+    """Return a hash of an opaque object whose contents Python shows, such as a table, or None for any other."""
+    if type(value) is io.StringIO:
+        return value.closed or (hash(value.getvalue()), value.tell())
+    if type(value) is _HASH_TYPE:
+        return value.digest()
     if is_table(value):
         return value.shape, hash(value.iloc[:: value.size // _SAMPLED_ELEMENTS + 1].to_csv()), str(value.dtypes)
     memory = raw_memory(value)

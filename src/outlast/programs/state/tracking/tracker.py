@@ -15,6 +15,7 @@ a resume, the first loss is compared with the one that was recorded.
 
 import dataclasses
 import io
+import re
 import time
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -336,7 +337,7 @@ class StateTracker:
     def completeness(self, state: TrackedState) -> dict[str, str]:
         """Return the metadata that marks a checkpoint as incomplete, if it is. All ranks call this together."""
         lost = self._objects.ranks.error("" if self.starts_afresh else describe_problems(state.lost))
-        return {LOST: lost, REMEDY: _lost_remedy()} if lost else {}
+        return {LOST: lost, REMEDY: _remedy(state.lost)} if lost else {}
 
     def discard_records(self) -> None:
         """Make `state` examine the values again, because the caller has changed one since the last commit."""
@@ -479,7 +480,7 @@ class StateTracker:
         """Reject a loaded state that lacks some values, unless the user has allowed that, or has excluded them."""
         problems = {name: problem for name, problem in problems.items() if self.program.is_tracked(name)}
         if problems and not self.starts_afresh:
-            raise _lost_error(describe_problems(problems))
+            raise _lost_error(describe_problems(problems), problems)
         self.report(problems, "notice: {} couldn't be stored, and starts afresh")
 
     def restored_library_names(self) -> list[str]:
@@ -533,14 +534,18 @@ class StateTracker:
             self.hint = f"these were just restored: {names}. If one belongs to the process, pass {_untracked()}"
 
 
-def _lost_error(lost: str) -> UserError:
-    return UserError(f"the run can't continue as it would have, because {lost}. {_lost_remedy()}")
+def _lost_error(lost: str, names: Iterable[str] = ()) -> UserError:
+    return UserError(f"the run can't continue as it would have from its checkpoint, because {lost}. {_remedy(names)}")
 
 
-def _lost_remedy() -> str:
+def _remedy(lost_names: Iterable[str]) -> str:
+    names = [name.partition("().")[2] or name for name in lost_names]
+    is_plain = bool(names) and all(re.fullmatch(r"[\w.]+", name) for name in names)  # so that a shell passes them on
+    untracked = remedies.option("untracked", names) if is_plain else _untracked()
     return (
-        f"Create such a value before training, or if it doesn't matter, pass {_untracked()}. To continue from the "
-        f"newest checkpoint anyway, with all such values starting afresh, pass {remedies.allow_change([LOST_VALUES])}"
+        f"If that doesn't matter, pass {untracked}. Otherwise create it before training, and start a new run in "
+        "another directory or store. To continue from the newest checkpoint anyway, with all such values starting "
+        f"afresh, pass {remedies.allow_change([LOST_VALUES])}"
     )
 
 
