@@ -107,7 +107,7 @@ def test_a_list_that_cannot_be_restored_is_rejected(tmp_path: Path, capsys: pyte
     with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
         fit(Keeps, tmp_path, 1, extra=[Interrupts(2)])
     assert "can't be stored: module.handles" in capsys.readouterr().err
-    fit(Keeps, tmp_path, 1, allow_change=["lost_values"])
+    fit(Keeps, tmp_path, 1, wrap=partial(survive, allow_change=["lost_values"]))
     assert "module.handles couldn't be stored, and starts afresh" in capsys.readouterr().out
 
 

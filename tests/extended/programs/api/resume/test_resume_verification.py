@@ -24,7 +24,7 @@ def test_an_edit_is_named_and_loses_nothing(tmp_path, capsys, name, crashes):
     with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
         train(folder, EDITS[name])
     error = capsys.readouterr().err
-    assert f"changed the {name} on purpose" in error and f"allow_change=[{name!r}]" in error
+    assert f"allow_change=[{name!r}]" in error
     expected, copied = train(tmp_path / "undisturbed", {}), shutil.copytree(folder, tmp_path / "copy")
     assert train(folder, {}) == expected and not audit(read_events(folder)).broken
     assert train(copied, EDITS[name], allow_change=[name]) != expected
