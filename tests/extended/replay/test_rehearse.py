@@ -70,7 +70,7 @@ def test_a_loop_is_identical_and_contacts_nothing(home: Path, microbatch_s: str)
 @pytest.mark.parametrize(
     ("bug", "verdict", "differing", "text"),
     [
-        ("iterator", "different", ["model.2.bias"], "counter has changed, but holds an iterator"),
+        ("iterator", "failed", [], "counter (holds an iterator)"),
         *in_full(
             ("launch", "different", ["model.0.weight"], "seed every generator"),
             ("average", "different", ["average"], "restarted process lacks"),
@@ -85,10 +85,12 @@ def test_a_broken_loop_is_explained(home: Path, bug: str, verdict: str, differin
 
 
 def test_one_group_restarts_at_the_end_of_a_shortened_epoch(home: Path) -> None:
-    report = rehearse(home, PORTS, "--groups=1", "--steps=6", "--", "loop", "iterator", code=1)
+    report = rehearse(
+        home, PORTS, "--groups=1", "--steps=6", "--allow-change=lost_values", "--", "loop", "iterator", code=1
+    )
     assert (report["verdict"], report["step"], report["faults"]["restart"]["step"]) == ("different", 5, 3)
     assert (report["coverage"]["epoch_ends"], report["coverage"]["total_steps"]) == ([2, 4, 6], 80)
-    assert "levels has changed, but holds an iterator" in " ".join(report["warnings"])
+    assert "levels couldn't be stored" in " ".join(report["notices"])
 
 
 def test_a_script_that_needs_whole_epochs_gets_them(home: Path) -> None:
