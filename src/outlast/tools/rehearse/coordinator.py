@@ -48,7 +48,10 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         self._saved_step = request.kill_after + 1 if request.kill_after and is_alone else 0
         # A script's own store and load_step must not take effect.
         async_mode = "disabled" if self._saved_step else "async"
-        checkpoint = type(engine.config.checkpoint)(async_mode=async_mode, stop_grace_s=MIN_STALL_S)
+        allow_change = engine.config.checkpoint.allow_change
+        checkpoint = type(engine.config.checkpoint)(
+            async_mode=async_mode, stop_grace_s=MIN_STALL_S, allow_change=allow_change
+        )
         engine.override_settings(replace(engine.config, checkpoint=checkpoint))
 
     def __enter__(self) -> ReplicatedCoordinator:
