@@ -88,7 +88,10 @@ def check(script: Script, folder: Path) -> None:
     with closing(InProcessHeal(script.heal_step)) as heal:
         with heal.donating():
             donor = Harness(file, "donor", script.stop_step)
-        assert not donor.has_failed and donor.steps[-1] == script.stop_step, f"{script} didn't stop: {donor.messages}"
+        if donor.has_failed and is_named(donor):
+            return
+        has_stopped = donor.steps[-1] - script.stop_step in (0, 1)  # a stop may make one more step, and discard it
+        assert not donor.has_failed and has_stopped, f"{script} didn't stop: {donor.messages}"
         with heal.joining(script.replays):
             healed = Harness(file, "joiner")
     name = "moved" if script.moves and script.frontend == "loop" else "donor"

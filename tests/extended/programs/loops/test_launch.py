@@ -231,13 +231,13 @@ def test_what_does_not_fit_gets_one_line(tmp_path: Path, text: str, message: str
     ("change", "headline"),
     [
         ("pass", "IDENTICAL: the weights of all 12 steps"),
-        ("x += next(offsets)", "DIFFERENT in step 4: the weights"),
+        ("torch.offset += 1; x += torch.offset", "DIFFERENT in step 4: the weights"),
         ("x += os.getpid()", "DIFFERENT in step 1: the weights of the plain script"),
     ],
     ids=range(3),
 )
 def test_a_rehearsal_compares_with_the_plain_script(tmp_path: Path, change: str, headline: str) -> None:
-    write(tmp_path, "offsets = map(float, range(99))" + EPOCHS.replace("update(x)", f"{change}\n        update(x)"))
+    write(tmp_path, "torch.offset = 0" + EPOCHS.replace("update(x)", f"{change}\n        update(x)"))
     env = {"FORKED_EXECS_CHILDREN": "1"}  # a forked rank would inherit the exit handler that deletes the sandbox
     done = outlast("rehearse", "train.py", "--data-parallel=1", cwd=tmp_path, **env)
     assert done.stdout.startswith(headline) and (done.returncode == EXIT_OK) == (change == "pass"), done.stderr
