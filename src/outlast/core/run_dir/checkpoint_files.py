@@ -377,11 +377,12 @@ def check_changes(
             change = allow_change_option(map(display_name, primary_changes(out)), is_launched)
         if not flags or not any(map(is_fixed, rejected)):
             purpose = "to resume with the change"
+            is_other_job = any(map(is_job_entry, rejected))
             if step and step == current.get("steps", current.get("training.steps")):
                 purpose = "the run is finished, so nothing is left to train; to accept the change anyway"
-            elif any(map(is_job_entry, rejected)):
+            elif is_other_job:
                 purpose = "to keep that run's weights anyway"
-            if any(map(is_job_entry, rejected)):
+            if is_other_job:
                 purpose += " (if this differs at every launch, keep the flag in the command)"
             remedy += f"; {purpose}{_risk_of(out, has_other_weights_and_steps)}: {change}"
         if {*rejected} <= {*HARDWARE_ENTRIES}:

@@ -81,9 +81,8 @@ class InputFiles:
 
     def _is_in_users_directory(self, path: str) -> bool:
         """Return whether a path lies outside installed packages, the system's directories and hidden ones."""
-        if "/site-packages/" in path or is_installed(
-            Path(path)
-        ):  # the first test spares thousands of imports the other
+        # Imports read thousands of files, and the test of the text is much faster than `is_installed`.
+        if "/site-packages/" in path or is_installed(Path(path)):
             return False
         above_cwd = {*upwards(self._journal.cwd)}
         directories = (each for each in upwards(parent_of(path)) if each not in above_cwd)

@@ -9,7 +9,6 @@ import inspect
 import io
 import itertools
 import sys
-import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,6 +24,7 @@ from outlast.programs.data.positions.observed_iterator import ObservedIterator
 from outlast.programs.data.positions.prefetch_queues import PrefetchQueues, is_bounded_queue
 from outlast.programs.data.positions.readers import assign_on_stack, values_on_stack
 from outlast.programs.data.streams.state_encoding import decode_state, encode_state
+from outlast.utils.references import reference_to
 from outlast.utils.user_sources import is_user_module
 
 _KEPT_RANDOM_ITEMS = "keeps items whose random numbers come from a generator that training uses too"
@@ -129,7 +129,7 @@ class IteratorPositions:
             if id(value) in earlier:
                 self._found[path] = earlier[id(value)]
             elif _is_iterator(value) or is_bounded_queue(value):
-                self._found[path] = _Found(_reference(value), depth)
+                self._found[path] = _Found(reference_to(value), depth)
                 if depth is not None:
                     self._watch(path, value)
 
@@ -197,7 +197,7 @@ class IteratorPositions:
         return dict(self._lost)
 
     def _describe_known(self, path: str, iterator: Any, position: Position) -> dict[str, Any]:
-        found = self._found.get(path) or _Found(_reference(iterator), None)
+        found = self._found.get(path) or _Found(reference_to(iterator), None)
         if any(counted.draws.has_gap for counted in found.cycled_generators):
             self._lost[path.removeprefix("<module>.")] = _KEPT_RANDOM_ITEMS
         generators = dict.fromkeys([*found.cycled_generators, *map(counted_of, _generators_in(iterator))])
@@ -266,10 +266,6 @@ class IteratorPositions:
 def _is_iterator(value: Any) -> bool:
     """Return whether a value is an iterator or a file, other than one of a loader, which this must not keep alive."""
     return isinstance(value, Iterator | io.IOBase) and not isinstance(value, ObservedIterator)
-
-
-def _reference(value: Any) -> Callable[[], Any]:
-    return weakref.ref(value) if type(value).__weakrefoffset__ else lambda: value
 
 
 def _is_exhausted(iterator: Any) -> bool:

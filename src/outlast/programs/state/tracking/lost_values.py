@@ -11,7 +11,6 @@ The last kind is only *expected* to come back, so a resumed run doesn't finish u
 """
 
 import gc
-import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -22,6 +21,7 @@ from outlast.programs.state.tracking.program import TrackedProgram
 from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record
 from outlast.programs.state.tracking.snapshot import Change, Entry, Snapshot, is_exhausted, is_own_iterator, member
 from outlast.utils.messages.formatting import join_some
+from outlast.utils.references import reference_to
 
 _NATIVE_STATE = "keeps state in native code or in other processes"
 _LATE_MODULE = "is in a module that was imported during training"
@@ -62,7 +62,7 @@ class _Slot:
         """Note the present value, and return whether it is another than before."""
         if value is self.value():
             return False
-        self.value = _reference(value)
+        self.value = reference_to(value)
         self.digest = self.remade_at_depth = None
         self.num_values += 1
         return True
@@ -247,7 +247,3 @@ def _needs_slot(change: Change, record: Record) -> bool:
     if record.is_optional and record.problem in (ITERATOR, SECRET):
         return False
     return change.action == "set" and bool(record.problem)
-
-
-def _reference(value: Any) -> Callable[[], Any]:
-    return weakref.ref(value) if type(value).__weakrefoffset__ else lambda: value
