@@ -175,8 +175,13 @@ def test_a_restart_compares_the_batches_that_it_reads_again(script: Any, is_seed
         def __iter__(self) -> Iterator[int]:
             return iter((random if is_seeded else random.SystemRandom()).sample(range(10**9), len(self)))
 
+    class Numbered(Noisy):
+        def __getitem__(self, index: int) -> Any:
+            # Integers are hashed exactly. The hash of floats ignores rounding, so two random ones often share it.
+            return index, super().__getitem__(index)
+
     def make() -> Any:
-        return DataLoader(Noisy(9), sampler=Sampler(9))
+        return DataLoader(Numbered(9), sampler=Sampler(9))
 
     (checkpoint,) = run(script, make, saves=(5).__eq__).checkpoints
     positions = run(script, make, start=checkpoint, max_steps=1).positions
