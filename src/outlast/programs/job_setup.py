@@ -8,6 +8,7 @@ from typing import Any
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.sources.torchtitan_args import is_torchtitan_train
+from outlast.config.store_urls import first_location, training_location
 from outlast.core.engine.engine import Engine
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.run_dir.job_description import FILE, Job, JobEntry
@@ -16,6 +17,7 @@ from outlast.launch.outputs.input_files import input_files_of
 from outlast.launch.outputs.journal import Journal
 from outlast.programs.records.script_arguments import argument_entries, portable_path
 from outlast.programs.records.script_sources import check_sources
+from outlast.utils.background import run_briefly
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.credentials import redact
 from outlast.utils.user_program import running_program
@@ -50,19 +52,24 @@ def describe_job(engine: Engine, describe_datasets: Callable[[], Mapping[str, Jo
     return Job({key: JobEntry(**fields) for key, fields in entries.items()}, has_arguments)
 
 
-def check_code(engine: Engine) -> None:
+def check_code(engine: Engine, unused_changes: str = "") -> None:
     """Record or compare the program's code, once the engine has resumed. All ranks call this together.
 
+    Args:
+        engine: The training's engine.
+        unused_changes: Describes the allowed changes that the user may expect to extend a finished run, but don't.
+
     Raises:
-        UserError: The run is finished, and the code has been edited since the script exited with 0.
+        UserError: The run is finished, and the script has been changed since it exited with 0.
     """
     settings = engine.config.checkpoint
     error = ""
     if engine.ranks.rank == 0 and not engine.is_replay:
         address = settings.store or str(engine.run_dir)
         is_finished = engine.step >= engine.total_steps
+        is_restart = has_finished_in_launch(engine)
         try:
-            check_sources(address, engine.step, is_finished, has_finished_in_launch(engine), settings.allow_change)
+            check_sources(address, engine.step, is_finished, is_restart, settings.allow_change, unused_changes)
         except UserError as e:
             error = str(e)
     error = engine.ranks.first(error)
@@ -74,6 +81,18 @@ def has_finished_in_launch(engine: Engine) -> bool:
     """Return whether another process of this launch has marked the run as finished."""
     marker = checkpoint_files.done_marker(engine.run_dir) or {}
     return launch_context.plan.is_during_launch(marker.get("time_s", 0))
+
+
+def has_checkpoint(training: int) -> bool:
+    """Return whether the program's training with a given number has a checkpoint, here or in the store."""
+    run_dir = training_location(launch_context.config.job.run_dir, training)
+    if run_dir and checkpoint_files.checkpoint_steps(run_dir):
+        return True
+    if not (store := training_location(first_location(launch_context.store_for({})), training)):
+        return False
+    from outlast.core.store.checkpoint_store import CheckpointStore  # only a run with a store loads its code
+
+    return bool(run_briefly(lambda: CheckpointStore(store).valid_steps()))
 
 
 def _input_entries(args: tuple[str, ...]) -> dict[str, JobEntry]:

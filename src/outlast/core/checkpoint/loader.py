@@ -42,6 +42,7 @@ class CheckpointLoader:
 
     Attributes:
         rollbacks: The step of each rollback that was known at the resume, by key; see `events.rollback_log`.
+        changes: What this process has changed since the checkpoint that it has loaded, as key -> [old, new].
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class CheckpointLoader:
         self._emit_event = emit_event
         self._log = log
         self.rollbacks: dict[str, int] = {}
+        self.changes: dict[str, list[Any]] = {}
         self._skipped = list[int]()
         self._received = ExitStack()
         """Holds this host's copy of a checkpoint that it lacks, until that is loaded."""
@@ -135,7 +137,7 @@ class CheckpointLoader:
         steps = request.config.total_steps
         if step > steps:
             raise UserError(f"checkpoint {saved.path} is past training.steps = {steps}: set it to at least {step}")
-        changed = request.changes(saved.meta, saved.path)
+        self.changes = changed = request.changes(saved.meta, saved.path)
         changes = [*saved.meta["changes"], *([step, key, *values] for key, values in changed.items())]
         saved.meta["changes"] = [[after, key, *without_secrets(key, values)] for after, key, *values in changes]
         if not self._load(saved, load):

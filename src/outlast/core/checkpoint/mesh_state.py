@@ -60,16 +60,20 @@ def unpack(stored: StoredState, ranks: Ranks) -> StoredState:
     """
     if not (hashes := stored.facts.get("rank_metadata")):
         return stored
-    if stored.facts["mesh"] != str(ranks.layout) or ranks.layout is None:
+    rank, stage = (ranks.rank, ranks.layout.stage) if ranks.layout else (0, 0)
+    # Only the fingerprint of a script with its own loop has this entry, and allows it to change.
+    if stored.facts.get("trajectory", {}).get("ranks", ranks.size) != ranks.size:
+        rank = 0
+    elif stored.facts["mesh"] != str(ranks.layout) or ranks.layout is None:
         raise DataError(
             f"{stored.source} has state that belongs to single ranks or pipeline stages of the mesh "
             f"({stored.facts['mesh']}), but this run's is ({ranks.layout or 'none'}): resume with the same mesh, or "
             "start a new run from the checkpoint's weights"
         )
     in_files = stored.layout()
-    own = hashes[ranks.rank]
+    own = hashes[rank]
     names = {name: name for name in in_files if not name.startswith("metadata/")}
-    for prefix in (f"stage{ranks.layout.stage}/", f"rank{ranks.rank}/"):
+    for prefix in (f"stage{stage}/", f"rank{rank}/"):
         names |= {name.removeprefix(prefix): name for name in in_files if name.startswith(prefix)}
 
     def read_into(tensors: Mapping[str, Tensor]) -> None:

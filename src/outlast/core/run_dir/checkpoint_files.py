@@ -21,7 +21,7 @@ from outlast.config.settings import CheckpointSettings
 from outlast.config.sources.script_options import allow_change_option
 from outlast.core.events import rollback_log
 from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
-from outlast.core.run_dir.job_description import Changes, is_job_entry, without_causes_of
+from outlast.core.run_dir.job_description import Changes, causes_of, is_job_entry
 from outlast.core.run_dir.run_identity import (
     HARDWARE_ENTRIES,
     INITIAL_STATE,
@@ -345,7 +345,9 @@ def check_changes(
         UserError: A key that is not in `allowed` differs.
     """
     out = differences(stored, current)
-    out |= without_causes_of(out, job_changes or {})
+    causes = causes_of(out, job_changes or {})
+    out |= {key: values for key, values in (job_changes or {}).items() if key not in causes.values()}
+    allowed = {*allowed, *(setting for setting, argument in causes.items() if is_allowed(argument, allowed))}
     if numerics_version(stored) > numerics_version(current) and (not out or NUMERICS_KEY in allowed):
         out[NUMERICS_KEY] = [stored[NUMERICS_KEY], current.get(NUMERICS_KEY)]
     if SEMI_SYNC_METHOD in out and not current.get(SEMI_SYNC_METHOD):
@@ -381,7 +383,7 @@ def check_changes(
             if step and step == current.get("steps", current.get("training.steps")):
                 purpose = "the run is finished, so nothing is left to train; to accept the change anyway"
             elif is_other_job:
-                purpose = "to keep that run's weights anyway"
+                purpose = "to continue that run with the change"
             if is_other_job:
                 purpose += " (if this differs at every launch, keep the flag in the command)"
             remedy += f"; {purpose}{_risk_of(out, has_other_weights_and_steps)}: {change}"

@@ -116,18 +116,18 @@ def permission_for(key: str) -> str:
     return name.lstrip("-").replace(",", "_")  # a comma separates the flag's names
 
 
-def without_causes_of(settings: Changes, changes: Changes) -> Changes:
-    """Return a job's changes without the arguments that only repeat a change of its fingerprint.
+def causes_of(settings: Changes, changes: Changes) -> dict[str, str]:
+    """Return the changed arguments that only repeat a change of the fingerprint, by that change's key.
 
     If `--lr` and `AdamW.lr` both go from 0.1 to 0.01, that is one change, which needs one permission. If two arguments
     do, it isn't known which one is meant.
     """
-    remaining = dict(changes)
-    for values in settings.values():
+    found = dict[str, str]()
+    for setting, values in settings.items():
         causes = [key for key in changes if key.startswith(ARGUMENT) and _has_same_numbers(changes[key], values)]
         if len(causes) == 1:
-            remaining.pop(causes[0], None)
-    return remaining
+            found[setting] = causes[0]
+    return found
 
 
 def _has_same_numbers(argument: Sequence[Any], setting: Sequence[Any]) -> bool:

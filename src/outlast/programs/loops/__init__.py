@@ -14,6 +14,9 @@ has the plain script's bits. It only adds checkpoints, in four stages:
    and its files are temporary. At the innermost loop, the whole state is restored, and `verification.py` compares the
    next two steps with those of the earlier process, which `stopping.py` has let it make if it was stopped.
 
+A resume with an allowed change also gets the script's new settings (`changed_settings.py`), may begin the epoch's data
+again (`changed_batches.py`), and may make a finished run longer (`extension.py`). `resume.py` decides which.
+
 A *pass* is one execution of a loop's body. A *training* lasts from the entry into a nest's outermost loop until the
 exit from it. Start reading at `runtime.py`.
 """

@@ -29,6 +29,8 @@ class LoopPosition:
         item: Its latest item, if that is an integer.
         at_entry: The number of the moment before its header was evaluated, if that was recorded.
         at_pass: The number of the moment at the top of its latest pass, if that was recorded.
+        length: The length of its header, if that is a range, a list or a tuple.
+        batch_size: The first dimension of the first tensor in its first item, if that had one.
     """
 
     entry: int = 0
@@ -37,6 +39,8 @@ class LoopPosition:
     item: int | None = None
     at_entry: int | None = None
     at_pass: int | None = None
+    length: int | None = None
+    batch_size: int | None = None
 
 
 class CursorListener(Protocol):
@@ -74,15 +78,23 @@ class Cursor:
         names: Describes each loop of the nest, outermost first.
         listener: Acts on the training.
         target: The stored positions to return to, if any.
+        test: The key of the exit test in the last of those loops to return to. By default, it is the end of the pass.
 
     Attributes:
         positions: Those of the open loops, outermost first.
     """
 
-    def __init__(self, names: Sequence[str], listener: CursorListener, target: Sequence[LoopPosition] = ()) -> None:
+    def __init__(
+        self,
+        names: Sequence[str],
+        listener: CursorListener,
+        target: Sequence[LoopPosition] = (),
+        test: str | None = None,
+    ) -> None:
         self._names = names
         self._listener = listener
         self._target = target
+        self._test = test
         self.positions: list[LoopPosition] = []
         self._num_entries = [0] * (len(names) + 1)
         """By depth, how often the enclosing pass has entered that loop."""
@@ -101,8 +113,31 @@ class Cursor:
 
     @property
     def moments(self) -> list[int]:
-        """The numbers of those moments."""
-        return [n for each in self.positions for n in (each.at_entry, each.at_pass) if n is not None]
+        """The numbers of those moments, and of those that a returning script has yet to pass."""
+        positions = self._target or self.positions
+        return [n for each in positions for n in (each.at_entry, each.at_pass) if n is not None]
+
+    @property
+    def target_depth(self) -> int:
+        """The depth of the innermost loop of the stored position."""
+        return len(self._target) - 1
+
+    @property
+    def target_test(self) -> str | None:
+        """The key of the exit test that the innermost open loop must skip to, if any; see `exit_tests.py`."""
+        return self._test if len(self.positions) == len(self._target) else None
+
+    def begin_again(self, depth: int) -> None:
+        """Return to the start of one of the stored loops, instead of to their position."""
+        self._target = self._target[: depth + 1]
+        self._target[depth].num_passes = 0
+        self._test = None
+
+    def arrive(self) -> None:
+        """Note that the script has reached the stored position."""
+        self._target = ()
+        self._test = None
+        self._listener.on_arrival()
 
     def enter(self) -> bool:
         """Open the next loop of the nest. Return False if a returning script must run this entry without the cursor."""
@@ -153,8 +188,7 @@ class Cursor:
         if not self.is_returning:
             self._listener.on_request()
         elif self._is_at_last_loop():
-            self._target = ()
-            self._listener.on_arrival()
+            self.arrive()
         elif not self._is_repeating_pass:
             raise self.lost_way()
 
@@ -171,9 +205,10 @@ class Cursor:
         position = self.positions[-1]
         self._num_entries[depth + 1] = 0
         if self.is_returning:
-            assert position.at_pass is not None
             self._is_repeating_pass = False
-            self._listener.restore_moment(position.at_pass, repeats_pass=True)
+            if not self.target_test:  # otherwise no code of this pass runs before the arrival
+                assert position.at_pass is not None
+                self._listener.restore_moment(position.at_pass, repeats_pass=True)
             return
         self._listener.on_pass()
         position.num_passes += 1
@@ -186,7 +221,7 @@ class Cursor:
         return self._rejection("the script has now left that pass without reaching the checkpoint's place in it")
 
     def _is_at_last_loop(self) -> bool:
-        return len(self.positions) == len(self._target)
+        return len(self.positions) == len(self._target) and not self._test
 
     def _rejection(self, problem: str) -> UserError:
         return UserError(

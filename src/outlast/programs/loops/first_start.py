@@ -111,6 +111,11 @@ def restore_numbers(program: TrackedProgram, first: ScriptStart) -> str:
     return f"notice: the script has other weights than at its first start; the run's checkpoint replaces them{also}"
 
 
+def names_with_other_start(program: TrackedProgram, first: ScriptStart) -> list[str]:
+    """Return the names of the numbers that differ from those of the first start."""
+    return [entry.name_of(key) for entry, key, _ in _changed_members(program, first)]
+
+
 def _has_random_seed() -> bool:
     return abs(ScriptSeeds.first or 0) >= MIN_RANDOM_SEED
 

@@ -8,6 +8,7 @@ from importlib.machinery import SourceFileLoader
 from types import CodeType
 from typing import NoReturn
 
+from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopSite, Nest
 from outlast.programs.loops import source
 from outlast.utils import user_program
@@ -34,6 +35,7 @@ def instrumenting(nests: Sequence[Nest], runtime: object, reject: Callable[[str]
     sites = sites_of(nests)
     modules = {site.module for site in sites}
     outermost = {sites.index(nest[0]) for nest in nests}
+    may_extend = bool(launch_context.config.checkpoint.allow_change)
     get_code = SourceFileLoader.get_code
 
     def compile_module(name: str, text: bytes, path: str) -> CodeType:
@@ -45,7 +47,7 @@ def instrumenting(nests: Sequence[Nest], runtime: object, reject: Callable[[str]
                 "line and its function's name, or start a new run in another directory or store"
             )
         numbers = {loops[site]: number for number, site in enumerate(sites) if site in loops}
-        return compile(source.rewrite(tree, numbers, outermost), path, "exec", dont_inherit=True)
+        return compile(source.rewrite(tree, numbers, outermost, may_extend), path, "exec", dont_inherit=True)
 
     def get_rewritten_code(loader: SourceFileLoader, name: str) -> CodeType | None:
         if name not in modules:

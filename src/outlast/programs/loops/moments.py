@@ -25,6 +25,9 @@ MAX_UNRECORDED_STEPS = 100
 """The most steps between two passes with moments, in which checkpoints by time can be written."""
 MIN_SHORT_PASSES = 3
 """How many short passes a loop must have made before one lacks moments. A warm-up may precede a stage of hours."""
+_AFFORDABLE_S = 1.0
+_AFFORDABLE_SHARE = 0.01
+"""Moments that no checkpoint needs may take `_AFFORDABLE_S`, and this share of the training's time."""
 _BEFORE_TRAINING = 0
 """The number of the first moment, at which every process has the same values anyway."""
 
@@ -85,6 +88,13 @@ class Moments:
         self._lengths = dict[int, PassLengths]()
         self._stepped_at = -math.inf
         """When the last step has ended, unless a pass has begun since."""
+        self._began_at = time.monotonic()
+        self._recording_s = 0.0
+
+    @property
+    def are_affordable(self) -> bool:
+        """Whether the moments so far have taken so little time that any pass may have them."""
+        return self._recording_s < _AFFORDABLE_S + _AFFORDABLE_SHARE * (time.monotonic() - self._began_at)
 
     @property
     def has_long_steps(self) -> bool:
@@ -117,11 +127,13 @@ class Moments:
 
     def record(self, kept: Collection[int]) -> int:
         """Record a moment, and return its number. Forget all earlier ones but some."""
+        started_at = time.monotonic()
         number = next(self._numbers)
         self.rngs = {each: self.rngs[each] for each in kept} | {number: read_rngs()}
         if number != _BEFORE_TRAINING:
             self._tracker.begin_epoch(number, kept)
             self._tracker.program.frames.release_values()
+        self._recording_s += time.monotonic() - started_at
         return number
 
     def restore(self, number: int) -> None:

@@ -50,7 +50,7 @@ class LoopRuntime:
         self.training: ScriptTraining | None = None
         self.interruption: BaseException | None = None
 
-    def enter(self, number: int) -> "PlainLoop":
+    def enter(self, number: int, has_exit_test: bool) -> "PlainLoop":
         """Return the handle of a loop that is about to evaluate its header."""
         site = self._sites[number]
         if os.getpid() != self._pid:
@@ -59,6 +59,7 @@ class LoopRuntime:
             depth = len(self.training.cursor.positions)
             is_next = threading.get_ident() == self._thread and self._nest[depth : depth + 1] == (site,)
             is_innermost = depth + 1 == len(self._nest)
+            self.training.has_inner_exit_test |= is_next and has_exit_test
             return TrainingLoop(self, self.training, is_innermost) if is_next else PlainLoop()
         nest = next((nest for nest in self._nests if nest[0] == site), None)
         if nest is None or (launch_context.has_begun and not launch_context.is_between_trainings):
@@ -129,6 +130,19 @@ class PlainLoop:
     def begin_pass(self) -> None:
         """Note that the loop begins its body."""
 
+    @property
+    def target(self) -> str | None:
+        """The key of the exit test to which this pass skips, if any; see `exit_tests.py`."""
+        return None
+
+    def reaches(self, test: str | None) -> bool:
+        """Return whether to evaluate the condition of an exit test, or that of an `if` statement around one."""
+        return True
+
+    def leaves(self, test: str) -> bool:
+        """Note that the condition of an exit test is true, and return that."""
+        return True
+
     def exhaust(self) -> None:
         """Note that the loop has ended without `break`."""
         self.is_exhausted = True
@@ -174,6 +188,8 @@ class TrainingLoop(PlainLoop):
                 with self.runtime.interrupting():
                     raise self._cursor.lost_way()
         finally:
+            if not self.is_exhausted:
+                self._training.last_exit.note_early_exit()
             self._items = None
             self._cursor.leave()
 
@@ -190,9 +206,7 @@ class TrainingLoop(PlainLoop):
         assert self._items is not None
         self._request()
         item = next(self._items)
-        self._cursor.note_item(item)
-        if self._is_innermost:
-            self._training.recorder.note_item(item)
+        self._training.note_item(item, self._is_innermost)
         return item
 
     def is_repeating_pass(self) -> bool:
@@ -204,6 +218,21 @@ class TrainingLoop(PlainLoop):
     @_interrupting
     def begin_pass(self) -> None:
         self._cursor.begin_pass()
+
+    @property
+    def target(self) -> str | None:
+        return self._cursor.target_test
+
+    @_interrupting
+    def reaches(self, test: str | None) -> bool:
+        if test and test == self.target:
+            self._cursor.arrive()
+        return not self.target
+
+    @_interrupting
+    def leaves(self, test: str) -> bool:
+        self._training.on_exit(test)
+        return True
 
     @_interrupting
     def _request(self) -> None:
@@ -246,8 +275,10 @@ class OutermostLoop(TrainingLoop):
         if self._training.ending == "exit" and raised is None:
             raise SystemExit
 
+    @_interrupting
     def exhaust(self) -> None:
         super().exhaust()
+        self._training.on_exit(test=None)
         self._ending = "exhausted"
 
     def returning(self, value: Any = None) -> Any:

@@ -19,7 +19,7 @@ from outlast.errors import EXIT_OK, EXIT_STOPPED, UserError
 from outlast.programs.api.run import open_events
 from outlast.programs.api.run_settings import RunSettings
 from outlast.programs.engine_setup import describe_launcher
-from outlast.programs.job_setup import check_code, describe_job
+from outlast.programs.job_setup import describe_job
 from outlast.programs.loops.datasets import describe_datasets
 from outlast.utils.processes.signals import install_graceful_stop
 
@@ -72,8 +72,8 @@ class Session:
         self.until_closed = ExitStack()
         self.until_closed.callback(install_graceful_stop(self.engine.stop))
 
-    def start(self, state: TrainState, num_parameters: int, packages: Collection[str]) -> None:
-        """Give a state the newest checkpoint, if there is one, and get the files that the script had written by then.
+    def resume(self, state: TrainState, packages: Collection[str]) -> None:
+        """Give a state the newest checkpoint, if there is one.
 
         `packages` are the installed packages that count as part of the script.
 
@@ -84,11 +84,16 @@ class Session:
         engine.attach(state, _ScriptWorkload(self._settings.checkpoint_interval), Synchronous)
         for line in self._settings.warnings:
             engine.log(line)
-        total_steps = engine.total_steps  # loading the last checkpoint shortens it
         engine.resume(describe_job(engine, partial(describe_datasets, packages)))
         engine.check_disk_space(engine.tensors())
-        check_code(engine)
-        engine.emit_start(SCRIPT_TRAINER, 1, num_parameters, total_steps)
+
+    def start(self, num_parameters: int) -> None:
+        """Log the start, and get the files that the script had written by its checkpoint."""
+        self.engine.emit_start(SCRIPT_TRAINER, 1, num_parameters, self._settings.config.total_steps)
+
+    def reopen(self) -> None:
+        """Undo the end of the run, which loading its last checkpoint has set."""
+        self.engine.override_settings(self._settings.config)
 
     def store_last_step(self, uploads: bool = True) -> None:
         """Write a checkpoint of the last step, wait for its upload unless told not to, and mark a finished run."""

@@ -4,8 +4,10 @@ import ast
 import copy
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
+from functools import partial
 
 from outlast.config.context.loop_plan import LoopSite
+from outlast.programs.loops.exit_tests import ExitTests
 
 RUNTIME = "__outlast_loops__"
 """The name of the builtin through which a rewritten loop reaches `LoopRuntime`."""
@@ -52,30 +54,37 @@ def suspends(loop: Loop) -> bool:
     return any(isinstance(node, ast.Yield | ast.YieldFrom | ast.Await) for node in _nodes_of_scope(loop))
 
 
-def rewrite(tree: ast.Module, numbers: Mapping[Loop, int], outermost: Collection[int]) -> ast.Module:
+def rewrite(
+    tree: ast.Module, numbers: Mapping[Loop, int], outermost: Collection[int], may_extend: bool = False
+) -> ast.Module:
     """Add the calls of `runtime.py` to some loops of a tree, in place. New code gets the line of its loop's header.
 
     Args:
         tree: The module.
         numbers: The number by which the runtime knows each of those loops.
         outermost: The numbers of the loops with which a training begins.
+        may_extend: Whether the launch may make a finished run longer; see `exit_tests.py`.
     """
 
     class Rewriter(ast.NodeTransformer):
         def visit(self, node: ast.AST) -> ast.AST | list[ast.stmt]:
-            node = self.generic_visit(node)
-            if isinstance(node, Loop) and node in numbers:
-                return _wrap(node, numbers[node], is_outermost=numbers[node] in outermost)
-            return node
+            if not (isinstance(node, Loop) and node in numbers):
+                return self.generic_visit(node)
+            number = numbers[node]
+            # This comes first, because the code around an inner loop has `if` statements that aren't the script's.
+            tests = ExitTests(partial(_parse_expression, node, number), _describe_condition, may_extend)
+            has_exit_test = bool(tests.rewrite(node.body))
+            self.generic_visit(node)
+            return _wrap(node, number, number in outermost, has_exit_test)
 
     Rewriter().visit(tree)
     return tree
 
 
-def _wrap(loop: Loop, number: int, is_outermost: bool) -> list[ast.stmt]:
+def _wrap(loop: Loop, number: int, is_outermost: bool, has_exit_test: bool) -> list[ast.stmt]:
     """Return the statements that replace a loop. With `H` for the variable of its handle, they are:
 
-    with __outlast_loops__.enter(NUMBER) as H:
+    with __outlast_loops__.enter(NUMBER, HAS_EXIT_TEST) as H:
         if not H.has_ended:                        # only a finished training's outermost loop has
             for TARGET in H.iterate(ITEMS):        # or: while H.is_repeating_pass() or TEST:
                 H.begin_pass()
@@ -87,20 +96,13 @@ def _wrap(loop: Loop, number: int, is_outermost: bool) -> list[ast.stmt]:
     if H.is_exhausted:
         ELSE CLAUSE
     """
-    handle = f"__outlast_loop_{number}__"  # the tracker ignores such names
-
-    def parse(text: str) -> ast.stmt:
-        statement = ast.parse(text.replace("H", handle)).body[0]
-        for node in ast.walk(statement):
-            for name in ("lineno", "end_lineno", "col_offset", "end_col_offset"):
-                setattr(node, name, getattr(loop, name.removeprefix("end_")))
-        return statement
+    parse = partial(_parse, loop, number)
 
     def call(method: str, *arguments: ast.expr) -> ast.expr:
-        statement = parse(f"H.{method}()")
-        assert isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Call)
-        statement.value.args = [*arguments]
-        return statement.value
+        expression = _parse_expression(loop, number, f"H.{method}()")
+        assert isinstance(expression, ast.Call)
+        expression.args = [*arguments]
+        return expression
 
     else_clause, loop.orelse = loop.orelse, [parse("H.exhaust()")]
     returns = [node for node in _nodes_of_scope(loop) if isinstance(node, ast.Return)] if is_outermost else []
@@ -112,7 +114,7 @@ def _wrap(loop: Loop, number: int, is_outermost: bool) -> list[ast.stmt]:
         loop.test = ast.copy_location(ast.BoolOp(ast.Or(), [call("is_repeating_pass"), loop.test]), loop.test)
     loop.body.insert(0, parse("H.begin_pass()"))
 
-    block = parse(f"with {RUNTIME}.enter({number}) as H: pass")
+    block = parse(f"with {RUNTIME}.enter({number}, {has_exit_test}) as H: pass")
     guard = parse("if not H.has_ended: pass")
     after = parse("if H.is_exhausted: pass")
     assert isinstance(block, ast.With) and isinstance(guard, ast.If) and isinstance(after, ast.If)
@@ -121,6 +123,26 @@ def _wrap(loop: Loop, number: int, is_outermost: bool) -> list[ast.stmt]:
     guard.orelse = [parse("if H.has_returned: return H.result")] if returns else []
     after.body = else_clause
     return [block, after] if else_clause else [block]
+
+
+def _parse(loop: Loop, number: int, text: str) -> ast.stmt:
+    """Return a statement in the line of a loop's header. `H` stands for that loop's handle."""
+    handle = f"__outlast_loop_{number}__"  # the tracker ignores such names
+    statement = ast.parse(text.replace("H", handle)).body[0]
+    for node in ast.walk(statement):
+        for name in ("lineno", "end_lineno", "col_offset", "end_col_offset"):
+            setattr(node, name, getattr(loop, name.removeprefix("end_")))
+    return statement
+
+
+def _parse_expression(loop: Loop, number: int, text: str) -> ast.expr:
+    statement = _parse(loop, number, text)
+    assert isinstance(statement, ast.Expr)
+    return statement.value
+
+
+def _describe_condition(condition: ast.expr) -> str:
+    return ast.unparse(_WithoutLiterals().visit(copy.deepcopy(condition)))
 
 
 def _nodes_of_scope(node: ast.AST) -> Iterator[ast.AST]:

@@ -5,28 +5,27 @@ saves its own. A resume reads the last two at once, but loads the objects only w
 positions, because the code on the way there may change them. That code only gets the weights in advance.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Callable, Collection, Mapping
 from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed.fsdp import FullyShardedDataParallel
 
 from outlast.config.context import remedies
 from outlast.config.context.loop_plan import Nest
 from outlast.core.checkpoint.manager import StateSnapshot
 from outlast.core.checkpoint.numerics_version import SCRIPT_NUMERICS
-from outlast.core.checkpoint.serialization import flatten, unflatten
 from outlast.core.checkpoint.state_dict import StoredState
-from outlast.core.checkpoint.tensor_specs import Allocator, describe, matches
+from outlast.core.checkpoint.tensor_specs import matches
 from outlast.core.engine.engine import Engine
+from outlast.core.parallel.shards import is_sharded
 from outlast.core.run_dir.run_identity import FROZEN, NUMERICS_KEY, display_name, is_allowed
 from outlast.errors import UserError
-from outlast.programs.loops.cursor import LoopPosition
 from outlast.programs.loops.data_parallel import DataParallelState
-from outlast.programs.loops.first_start import ScriptStart
 from outlast.programs.loops.objects import Gradients, find_objects
+from outlast.programs.loops.position import POSITION, Position
 from outlast.programs.state.export_restore import export_state, live_tensors, restore_state
 from outlast.programs.state.fingerprint.hyperparameters import short_hash
 from outlast.programs.state.object_keys import unique_labels
@@ -34,52 +33,6 @@ from outlast.programs.state.stateful_objects import StatefulObjects
 from outlast.programs.state.structure_changes import STRUCTURE, StructureChanges
 from outlast.programs.state.tracking.stored import KEY as TRACKED
 from outlast.programs.state.tracking.tracker import StateTracker
-
-_POSITION = "position"
-"""The entry of a checkpoint's `plain` metadata, and the prefix of its tensors."""
-
-
-@dataclass(frozen=True)
-class Position:
-    """Where a script is, apart from its variables. Checkpoints store these fields.
-
-    Attributes:
-        checkpoint_id: Identifies the checkpoint to `verification.py`.
-        first_start: How the script first reached its loop.
-        loops: The positions of the open loops, outermost first.
-        ending: How the outermost loop was left, if it was; see `runtime.Ending`.
-        rngs: The states of the global RNGs.
-        rngs_at_moments: The same at each moment that leads to the position.
-        loaders: The state of `LoaderPositions`.
-        iterators: That of `IteratorPositions`.
-    """
-
-    checkpoint_id: str
-    first_start: ScriptStart
-    loops: Sequence[LoopPosition]
-    ending: str
-    rngs: Mapping[str, Any]
-    rngs_at_moments: Mapping[int, Mapping[str, Any]]
-    loaders: dict[str, Tensor]
-    iterators: dict[str, Tensor] = field(default_factory=dict)
-
-    def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return tensors and metadata for `read`."""
-        tensors = dict[str, Tensor]()
-        values = flatten(asdict(self), _POSITION, tensors)
-        return tensors, {"values": values, "tensors": describe(tensors, {})}
-
-    @classmethod
-    def read(cls, stored: StoredState) -> "Position":
-        """Read this rank's position from a checkpoint. All ranks call this together."""
-        metadata = stored.facts["plain"][_POSITION]
-        allocator = Allocator(())
-        tensors = {spec["name"]: allocator.allocate(spec, torch.device("cpu")) for spec in metadata["tensors"]}
-        stored.read_into(tensors)
-        tensors |= {alias: tensors[spec["name"]] for spec in metadata["tensors"] for alias in spec.get("aliases", ())}
-        values = unflatten(metadata["values"], tensors)
-        loops = [LoopPosition(**each) for each in values["loops"]]
-        return cls(**values | {"loops": loops, "first_start": ScriptStart(**values["first_start"])})
 
 
 def script_objects(packages: Collection[str], allow_change: Collection[str]) -> StatefulObjects:
@@ -103,6 +56,7 @@ class ScriptState:
 
     Attributes:
         loaded: The position of the checkpoint that the engine has loaded, if any.
+        stored: That checkpoint.
     """
 
     def __init__(
@@ -114,23 +68,19 @@ class ScriptState:
         self.objects = objects
         objects.ranks = engine.ranks
         objects.initial_device = engine.ranks.device
-        objects.extra.may_differ = is_allowed(FROZEN, engine.config.checkpoint.allow_change)
+        may_differ = is_allowed(FROZEN, engine.config.checkpoint.allow_change)
+        objects.extra.may_differ = may_differ or engine.config.fault_tolerance.mixed_hardware
         self.tracker = StateTracker(objects, self.tensors, engine.log, engine.config.checkpoint.allow_change)
         self.loaded: Position | None = None
-        self._stored: StoredState | None = None
-        self._is_restorable = True
+        self.stored: StoredState | None = None
         self._tensors = objects.capture().shared
 
     def refresh(self) -> None:
-        """Look at the objects again, because the tracker refers to their tensors by name. Warn of new layers."""
+        """Look at the objects again, because the tracker refers to their tensors by name."""
         captured = self.objects.capture()
         self._tensors = captured.shared  # without the gradients, which this would keep alive
-        if self._is_restorable and (change := self.objects.unrestorable_change(captured)):
-            self._is_restorable = False
-            self._engine.log(
-                f"warning: {change} during training, which a restarted process can't repeat, so the run can't be "
-                f"resumed after step {self._engine.step}: build all modules before the training loop"
-            )
+        if change := self.objects.unrestorable_change(captured):
+            self.tracker.lost.add("the model", f"has another structure, in which {change}")
 
     def load_weights(self) -> None:
         """Copy the checkpoint's parameters and buffers into those that the models have. All ranks call this together.
@@ -138,19 +88,17 @@ class ScriptState:
         The code between the loops may yet add a layer or a parameter group, or step a scheduler, and would fail if
         that had been loaded already. So all else waits for `load_objects`.
         """
-        assert self._stored is not None
-        layout = self._stored.facts["layout"]
+        assert self.stored is not None
+        layout = self.stored.facts["layout"]
         names = {*layout["registered"], *layout["constants"]}
         live = {name: t for name, t in live_tensors(self.objects.capture(), names).items() if name in names}
         specs = [spec for spec in layout["tensors"] if spec["name"] in live and matches(live[spec["name"]], spec)]
-        self._stored.read_into({spec["name"]: live[spec["name"]] for spec in specs})
+        self.stored.read_into({spec["name"]: live[spec["name"]] for spec in specs})
 
-    def load_objects(self) -> None:
-        """Load the checkpoint that the engine has chosen into the objects. All ranks call this together."""
-        assert self._stored is not None
+    def load_objects(self, stored: StoredState) -> None:
+        """Load the checkpoint, or an edited copy of it, into the objects. All ranks call this together."""
         with self.tracker.program.loading():
-            restore_state(self.objects, self._stored)
-        self._stored = None
+            restore_state(self.objects, stored)
         self.refresh()
 
     # TrainState ------------------------------------------------------------------------------------
@@ -165,7 +113,7 @@ class ScriptState:
         """Return this rank's tensors and metadata."""
         self.refresh()
         tensors, metadata = export_state(self.objects, self.objects.capture())
-        position, metadata["plain"][_POSITION] = self._get_position().export()  # which may add to the tracked values
+        position, metadata["plain"][POSITION] = self._get_position().export()  # which may add to the tracked values
         tracked_state = self.tracker.state()
         tracked, metadata["plain"][TRACKED] = tracked_state.export()
         metadata |= self.tracker.completeness(tracked_state)
@@ -180,8 +128,18 @@ class ScriptState:
         """Read a checkpoint's position and tracked values, and keep the rest for `load_objects`.
 
         Raises:
-            UserError: A weight that isn't stored has other values than it had.
+            UserError: A weight that isn't stored has other values than it had, or a sharded model has other ranks.
         """
+        ranks = self._engine.ranks
+        modules = self.objects.model.modules()
+        has_shards = is_sharded(self.objects.model) or any(
+            isinstance(each, FullyShardedDataParallel) for each in modules
+        )
+        if stored.facts["ranks"] != ranks.size and has_shards:
+            raise UserError(
+                f"{stored.source} has the state of a model that is sharded over {stored.facts['ranks']} ranks, but "
+                f"this launch has {ranks.size}: use the same number, or start a new run from its weights"
+            )
         hashes = self.objects.constants.hashes
         changed = [name for name, h in stored.facts["layout"]["omitted"].items() if hashes.get(name) != h]
         name = self._engine.ranks.error(changed[0].removeprefix("model.") if changed else "")
@@ -192,7 +150,7 @@ class ScriptState:
             )
         self.loaded = Position.read(stored)
         self.tracker.load(stored)
-        self._stored = stored
+        self.stored = stored
 
     def metadata(self) -> dict[str, Any]:
         """Return what the readers of all checkpoints expect, and the commit's round; see `ScriptTraining.finish`."""
@@ -225,6 +183,7 @@ class ScriptState:
             "units": 1,
             "accumulation": "exact",  # to the audit, this means that a repeated step must have the same loss
             "ranks": self._engine.ranks.size,
+            "torch": str(torch.__version__),
             "loops": ", ".join(map(str, self._nest)),
             "optimizers": ", ".join(labels),
             "parameters": f"#{short_hash(f'{name} {[*p.shape]}' for name, p in self.objects.parameters().items())}",

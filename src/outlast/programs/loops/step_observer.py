@@ -25,12 +25,14 @@ class StepObserver:
 
     Attributes:
         optimizers: The optimizers that have made an update in the step.
+        num_updates: How many updates this process has made.
     """
 
     def __init__(self, scalers: Sequence[GradScaler], recorder: StepRecorder) -> None:
         enabled = [each for each in scalers if each.is_enabled()]
         self._scaler = enabled[0] if len(enabled) == 1 else None
         self._recorder = recorder
+        self.num_updates = 0
         self.clear()
 
     def clear(self) -> None:
@@ -73,6 +75,7 @@ class StepObserver:
 
     def _on_step(self, optimizer: Optimizer, *_: object) -> None:
         self.optimizers.append(optimizer)
+        self.num_updates += 1
         rates = [group["lr"] for group in optimizer.param_groups if group.get("lr") is not None]
         self._rates += rates
         if self._recorder.is_recording:

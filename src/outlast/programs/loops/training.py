@@ -1,7 +1,7 @@
 """One training of a script with its own loops: its start or resume, its steps and its end."""
 
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from queue import Queue
 from typing import Any
@@ -28,12 +28,18 @@ from outlast.programs.data.streams.hidden_state import reachable
 from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.diverted_writes import diverting_writes
 from outlast.programs.effects.muted_output import MutedOutput
+from outlast.programs.job_setup import check_code
+from outlast.programs.loops.changed_batches import BatchChanges, batch_size_of, length_of
+from outlast.programs.loops.changed_settings import InitialSettings
 from outlast.programs.loops.cursor import Cursor
 from outlast.programs.loops.data_parallel import connect_ranks
-from outlast.programs.loops.first_start import check_start, describe_start, restore_numbers
+from outlast.programs.loops.extension import Extension, LastExit
+from outlast.programs.loops.first_start import describe_start
 from outlast.programs.loops.moments import Moments, read_rngs, write_rngs
+from outlast.programs.loops.position import Place, Position
+from outlast.programs.loops.resume import ScriptResume
 from outlast.programs.loops.session import Session
-from outlast.programs.loops.state import Position, ScriptState, script_objects
+from outlast.programs.loops.state import ScriptState, script_objects
 from outlast.programs.loops.step_observer import StepObserver
 from outlast.programs.loops.step_recorder import StepRecorder
 from outlast.programs.loops.step_reports import StepReporter
@@ -60,10 +66,13 @@ class ScriptTraining:
         cursor: The positions of the loops, once `start` has returned.
         ending: How the outermost loop was left, in this process or in an earlier one, or "".
         returned: Holds the "value" that a `return` in that loop has given. The tracker saves it.
+        has_inner_exit_test: Whether an inner loop is known to have an `if` statement that ends it.
+        last_exit: Has the place from which a longer run would continue.
         steps_after_stop: Exists once a stop's checkpoint is written.
     """
 
     cursor: Cursor
+    has_inner_exit_test = False
 
     def __init__(self, nest: Nest, packages: Collection[str], loaders: LoaderPositions) -> None:
         self._nest = nest
@@ -81,6 +90,10 @@ class ScriptTraining:
         self._awaits_pass_end = False
         """Whether the last step lacked moments, and can still get a checkpoint at the end of its outer pass."""
         self.steps_after_stop: StepsAfterStop | None = None
+        self._resume: ScriptResume | None = None
+        self._batch_changes: BatchChanges | None = None
+        """Exists from a start with an allowed change until its first step."""
+        self._has_own_resume = False
 
         settings = run_settings(launch_context, run_dir=str(launch_context.run_dir))
         config = with_values(settings.config, {"training.steps": OPEN_ENDED_STEPS, "training.accumulation": "exact"})
@@ -98,6 +111,7 @@ class ScriptTraining:
         scalers = [each for each in objects.others if isinstance(each, GradScaler)]
         self.recorder = StepRecorder(objects)
         self._observer = StepObserver(scalers, self.recorder)
+        self.last_exit = LastExit(lambda: self._observer.num_updates)
         self._reporter = StepReporter(engine.events)
         self._structure.log = engine.log
         program = self._tracker.program
@@ -112,6 +126,10 @@ class ScriptTraining:
         """The number of committed steps."""
         return self._engine.step
 
+    @property
+    def _extension(self) -> Extension | None:
+        return self._resume.extension if self._resume else None
+
     # Start -----------------------------------------------------------------------------------------
 
     def start(self) -> None:
@@ -121,32 +139,52 @@ class ScriptTraining:
             UserError: The script doesn't fit that checkpoint.
         """
         engine = self._engine
-        num_parameters = sum(p.numel() for p in self._objects.trained_parameters().values())
-        self._session.start(self._state, num_parameters, self._tracker.program.scope.packages)
-        self._observe_script()
-        loaded = self._state.loaded
         program = self._tracker.program
-        present = describe_start(program)
-        self._first_start = first = loaded.first_start if loaded else present
-        check_start(program, first, present, engine.config.checkpoint.allow_change)
-        if first.weights != present.weights:
-            engine.log(restore_numbers(program, first))
-        self._has_own_resume = first.weights != present.weights and not first.hides_files
-        self._iterators.load_state_dict(loaded.iterators if loaded else {})
+        self._session.resume(self._state, program.scope.packages)
+        if self._state.loaded:
+            self._resume = ScriptResume(self._session, self._state, self._rngs_at_entry)
+        else:
+            check_code(engine)
+        self._session.start(num_parameters=sum(p.numel() for p in self._objects.trained_parameters().values()))
+        self._observe_script()
+        self._first_start = present = describe_start(program)
+        self._settings = InitialSettings.of(self._objects)
+        place = self._resume.place if self._resume else None
+        if self._resume:
+            self._first_start, self._settings = self._resume.compare_start(present, self._settings)
+            self._has_own_resume = self._first_start.weights != present.weights and not self._first_start.hides_files
+        self._iterators.load_state_dict(place.iterators if place else {})
         write_rngs(self._rngs_at_entry)  # a library that the run has imported may have drawn from them
         self._iterators.find(depth=0)
-        self._moments = Moments(self._tracker, loaded.rngs_at_moments if loaded else {})
-        self.cursor = Cursor([*map(str, self._nest)], self, loaded.loops if loaded else ())
+        rngs_at_moments = {**place.rngs_at_moments} if place else {}
+        if isinstance(place, Position) and place.exit:
+            self.last_exit.adopt(place.exit)
+            rngs_at_moments = {**place.exit.rngs_at_moments, **rngs_at_moments}
+        self._moments = Moments(self._tracker, rngs_at_moments)
+        test = self._extension.exit.test if self._extension else None
+        self.cursor = Cursor([*map(str, self._nest)], self, place.loops if place else (), test)
         program.frames.release_values()
         self._reporter.restart_clock()
-        if loaded:
-            self.ending = loaded.ending
-            self._loaders.load_state_dict(loaded.loaders)
-            if self.ending:
-                self.on_arrival()
-            else:
-                self._verifier.on_load(loaded.checkpoint_id)
-                self._muted_output.begin()
+        if self._resume:
+            self._begin_way_back(self._resume)
+
+    def _begin_way_back(self, resume: ScriptResume) -> None:
+        self._loaders.load_state_dict(resume.place.loaders)
+        if resume.loaded.ending and not resume.extension:
+            self.ending = resume.loaded.ending
+            self.on_arrival()
+            return
+        if resume.is_changed:
+            self._batch_changes = BatchChanges(
+                self._engine, self.cursor, self._tracker.program, self._loaders, self._iterators, resume.stored_ranks
+            )
+        if not self._has_other_batches:
+            self._verifier.on_load(resume.loaded.checkpoint_id)
+        self._muted_output.begin()
+
+    @property
+    def _has_other_batches(self) -> bool:
+        return bool(self._batch_changes and self._batch_changes.reason)
 
     def _observe_script(self) -> None:
         """Select the kernels, install the hooks, and take the snapshot from which the tracker counts changes."""
@@ -182,10 +220,23 @@ class ScriptTraining:
             self._tracker.program.frames.release_values()
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
         self._header_ids[depth] = 0 if is_shared else id(iterable)
-        items = self._loaders.iterate(depth, iterable)
+        if self._batch_changes and self.cursor.is_returning:
+            items = self._batch_changes.items_of(iterable)
+        else:
+            items = self._loaders.iterate(depth, iterable)
+        self.cursor.positions[-1].length = length_of(iterable)
         if self._has_own_resume and self.cursor.is_returning:
             items = renumbered(items, self.cursor.positions[-1])
         return self.cursor.seek(items)
+
+    def note_item(self, item: Any, is_innermost: bool) -> None:
+        """Note the item that the innermost open loop has got."""
+        position = self.cursor.positions[-1]
+        if not position.num_passes and self.cursor.is_resumable:
+            position.batch_size = batch_size_of(item)
+        self.cursor.note_item(item)
+        if is_innermost:
+            self.recorder.note_item(item)
 
     def _on_batch(self, batch: Any) -> None:
         self.recorder.note_batch(batch)
@@ -216,6 +267,7 @@ class ScriptTraining:
         step = self._engine.step
         is_overdue = self._is_stopping or checkpoints.schedule.is_owed(step)
         is_wanted = self._moments.are_worthwhile(depth, step, checkpoints.interval) or is_overdue
+        is_wanted |= self.has_inner_exit_test and self._moments.are_affordable  # the run may end in this pass
         if is_wanted:
             self._iterators.begin_pass(depth)
             self._tracker.lost.before_repeated_code()
@@ -230,7 +282,7 @@ class ScriptTraining:
     def record_moment(self) -> int:
         """Record the script's values and RNGs, and return a number for them."""
         self._iterators.await_prefetching()
-        return self._moments.record(kept=self.cursor.moments)
+        return self._moments.record(kept=[*self.cursor.moments, *self.last_exit.moments])
 
     def restore_moment(self, number: int, repeats_pass: bool) -> None:
         """Restore a moment. The start of a pass has run before, with other weights, so its files stay as they are."""
@@ -238,10 +290,21 @@ class ScriptTraining:
         self._iterators.await_prefetching()
         if repeats_pass and len(self.cursor.positions) == 1:
             self._state.load_weights()
-        self._moments.restore(number)
+        if self._batch_changes and not repeats_pass and len(self.cursor.positions) > 1:
+            # The start of the pass has just run with the new settings, whose results the stored values would undo.
+            write_rngs(self._moments.rngs[number])
+            self.cursor.positions[-1].at_entry = self.record_moment()
+            return
+        with self._keeping_start_of_epoch():
+            self._moments.restore(number)
         if repeats_pass:
+            if self._batch_changes:
+                self._batch_changes.on_repeated_pass()
             self._until_next_loop.enter_context(diverting_writes(self._engine.run_dir))
             self._until_next_loop.enter_context(awaiting_background_work())  # the arrival undoes what that writes
+
+    def _keeping_start_of_epoch(self) -> AbstractContextManager[None]:
+        return self._batch_changes.keeping_start_of_epoch() if self._batch_changes else nullcontext()
 
     def on_arrival(self) -> None:
         """Restore the whole state.
@@ -249,26 +312,70 @@ class ScriptTraining:
         Raises:
             UserError: An object doesn't fit it.
         """
-        loaded = self._state.loaded
-        assert loaded is not None
-        self._iterators.finish_replay(self._loaders.finish_replay, self._tracker.restore)
-        self._muted_output.discard()
-        if (files := self._engine.launcher.files) and not self.ending:
-            files.arrive_again(self._engine.ranks)
-        self._state.load_objects()
-        self._tracker.restore()
+        resume = self._resume
+        assert resume is not None
+        with self._keeping_start_of_epoch():
+            self._iterators.finish_replay(self._loaders.finish_replay, resume.restore_values)
+            self._muted_output.discard()
+            if not self.ending:
+                self._restore_files()
+            resume.load_objects()
+            resume.restore_values()
         self._iterators.assign_made()
         if not self.ending:
             self._structure.before_microbatches()
-            self._verifier.allows_lost = self._tracker.starts_afresh
-            self._verifier.lacks_values = bool(self._tracker.loaded and self._tracker.loaded.lost)
-            self._verifier.on_resume(self._advice, self._tracker.restore)
+            self._begin_check(resume)
         self._loaders.end_comparison()
         self._tracker.program.frames.release_values()
         self._observer.clear()
         self._reporter.restart_clock()
-        write_rngs(loaded.rngs)
+        write_rngs(resume.place.rngs)
         self._begin_step()
+
+    def _restore_files(self) -> None:
+        if files := self._engine.launcher.files:
+            files.arrive_again(self._engine.ranks)
+
+    def _begin_check(self, resume: ScriptResume) -> None:
+        verifier = self._verifier
+        verifier.allows_lost = self._tracker.starts_afresh
+        verifier.lacks_values = bool(self._tracker.loaded and self._tracker.loaded.lost)
+        if changes := self._batch_changes:  # each rank may have a list of its own, and only some another length
+            changes.reason = self._engine.ranks.error(changes.reason)
+        if changes and changes.reason:
+            verifier.on_other_batches(changes.reason)
+        else:
+            verifier.on_resume(self._advice, resume.restore_values)
+        if not resume.extension:  # which may yet leave the run as it is
+            verifier.report_start()
+
+    # Exits -----------------------------------------------------------------------------------------
+
+    def on_exit(self, test: str | None) -> None:
+        """Record the place at which the script leaves a loop, in case it makes no further update.
+
+        Args:
+            test: The key of the exit test that is true, or None if the outermost loop has run out.
+        """
+        cursor = self.cursor
+        if self._extension and not self._observer.optimizers and not cursor.is_returning:
+            self._repeat_end(self._extension)
+        elif cursor.is_resumable and not (self.last_exit.exit or cursor.is_returning or self.steps_after_stop):
+            place = self._place(records_moment=True)
+            if not self._tracker.lost.problems:  # a longer run would need those values
+                self.last_exit.record(place, test, self._objects)
+
+    def _repeat_end(self, extension: Extension) -> None:
+        """Hide the rest of the outermost pass, which the finished run has made too."""
+        if not extension.repeats_end:
+            extension.repeats_end = True
+            self._muted_output.begin()
+
+    def _end_repetition(self) -> None:
+        if self._extension and self._extension.repeats_end:
+            self._extension.repeats_end = False
+            self._muted_output.discard()
+            self._restore_files()
 
     # Steps -----------------------------------------------------------------------------------------
 
@@ -283,6 +390,8 @@ class ScriptTraining:
             self.steps_after_stop.on_request(has_updated=bool(self._observer.optimizers))
             self._observer.clear()
         if not self._observer.optimizers:
+            if len(self.cursor.positions) == 1:
+                self._end_repetition()
             if self.cursor.positions[-1].num_passes:
                 self._moments.on_pass_end(depth=len(self.cursor.positions) - 1)
             if self.cursor.is_resumable:
@@ -327,7 +436,7 @@ class ScriptTraining:
 
     def _begin_step(self) -> None:
         self._iterators.begin_step()
-        if self._verifier.needs_record:
+        if self._verifier.needs_record or (self._has_other_batches and not self.ending):
             self.recorder.begin()
 
     def _stop(self) -> None:
@@ -354,8 +463,17 @@ class ScriptTraining:
         """Verify, count and report the step that has just ended."""
         engine = self._engine
         observer = self._observer
+        if self._resume and self._resume.extension:
+            self._muted_output.discard()
+            self._resume.extension.begin()
+            self._resume.extension = None
+            self._verifier.report_start()
         if self.recorder.is_recording:
-            self._verifier.on_step(self.recorder.end(), self._advice)
+            record = self.recorder.end()
+            if self._batch_changes:
+                self._batch_changes.check_first_step(record)
+            self._verifier.on_step(record, self._advice)
+        self._batch_changes = None
         engine.advance()
         if engine.ranks.rank == 0:
             self._reporter.add(engine.step, observer.loss, observer.learning_rate)
@@ -391,6 +509,17 @@ class ScriptTraining:
     def _position(self) -> Position:
         """Return the position for a checkpoint of the last step."""
         self._reporter.flush()
+        return Position(
+            **vars(self._place()),
+            checkpoint_id=self._verifier.on_checkpoint(),
+            first_start=self._first_start,
+            ending=self.ending,
+            settings=self._settings,
+            exit=self.last_exit.exit,
+        )
+
+    def _place(self, records_moment: bool = False) -> Place:
+        """Return the script's present place. With `records_moment`, its last moment has the present values."""
         self._iterators.await_prefetching()
         iterators = self._iterators.state_dict()
         if self._iterators.recipes:
@@ -398,17 +527,9 @@ class ScriptTraining:
         loaders = self._loaders.state_dict()
         for name, problem in (self._iterators.lost_values() | self._loaders.lost_values()).items():
             self._tracker.lost.add(name, problem)
-        moments = {number: self._moments.rngs[number] for number in self.cursor.moments}
-        return Position(
-            checkpoint_id=self._verifier.on_checkpoint(),
-            first_start=self._first_start,
-            loops=self.cursor.positions,
-            ending=self.ending,
-            rngs=read_rngs(),
-            rngs_at_moments=moments,
-            loaders=loaders,
-            iterators=iterators,
-        )
+        numbers = [*self.cursor.moments, self.record_moment()] if records_moment else self.cursor.moments
+        moments = {number: self._moments.rngs[number] for number in numbers}
+        return Place(self.cursor.positions, read_rngs(), moments, loaders, iterators)
 
     # End -------------------------------------------------------------------------------------------
 
@@ -419,6 +540,8 @@ class ScriptTraining:
         epoch's validation. The final one replaces it as that step's next round.
         """
         engine = self._engine
+        if self._resume and self._resume.extension and not self._observer.optimizers:
+            self._stay_finished(self._resume, ending)
         rngs = read_rngs()
         self._checkpoint_between_passes(is_possible=False)
         engine.sync.round = 1
@@ -433,6 +556,20 @@ class ScriptTraining:
         self._session.store_last_step()
         self._tracker.check_missing()
         write_rngs(rngs)
+
+    def _stay_finished(self, resume: ScriptResume, ending: str) -> None:
+        """Return to the end of a finished run, which the script hasn't made longer.
+
+        Raises:
+            UserError: The user has changed something, but hasn't asked to keep that run's weights.
+        """
+        self._end_repetition()
+        self.recorder.close()
+        resume.check_code()
+        self.ending = ending
+        resume.give_up_extension()
+        self._tracker.program.frames.release_values()
+        write_rngs(resume.loaded.rngs)
 
     def close(self, error: BaseException | None) -> None:
         """Remove the hooks, and log the outcome of a training that an error has ended, or that is finished."""

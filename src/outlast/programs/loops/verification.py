@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import xxhash
@@ -121,6 +122,7 @@ class StepVerifier:
 
     allows_lost = False
     lacks_values = False
+    _unreported: Callable[[], None] | None = None
     num_records = NUM_VERIFIED_STEPS
     """How many records follow a checkpoint."""
 
@@ -214,7 +216,22 @@ class StepVerifier:
             return
         self._verify_last_batches(advice, restore_values)
         if self._check.is_bitwise:
-            self._report_unverified(f"the loss of step {engine.step + 1} wasn't recorded")
+            self._unreported = partial(self._report_unverified, f"the loss of step {engine.step + 1} wasn't recorded")
+
+    def on_other_batches(self, reason: str) -> None:
+        """Note that the epoch's data begins again, so that no record applies to the resume."""
+
+        def report() -> None:
+            self._engine.log(f"notice: {reason}, so the newest weights continue from the start of the epoch's data")
+            self._report("inexact", reason)
+
+        self._check = ResumeCheck("", self._engine.step, [], [])
+        self._unreported = report
+
+    def report_start(self) -> None:
+        """Say why no step of the resume will be compared, if that is so."""
+        if self._unreported:
+            self._unreported()
 
     def on_step(self, record: StepRecord, advice: Callable[[], str]) -> None:
         """Verify and record the step that is about to be committed.

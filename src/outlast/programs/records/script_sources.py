@@ -17,7 +17,7 @@ from typing import Any
 from outlast.config import is_folder
 from outlast.config.context import remedies
 from outlast.config.context.launch_context import launch_context
-from outlast.core.run_dir.run_identity import CODE
+from outlast.core.run_dir.run_identity import CODE, STEPS
 from outlast.errors import UserError
 from outlast.programs.records.program_record import source_hashes
 from outlast.utils.background import run_briefly
@@ -47,7 +47,9 @@ class StoredSources:
     exited: Mapping[str, str] = field(default_factory=dict)
 
 
-def check_sources(address: str, step: int, is_finished: bool, is_restart: bool, allow_change: Collection[str]) -> None:
+def check_sources(
+    address: str, step: int, is_finished: bool, is_restart: bool, allow_change: Collection[str], unused_changes: str
+) -> None:
     """Store the hashes of the code that is about to train, or compare them with those of a finished run.
 
     The lines speak of this run alone, because the script may go on to another training.
@@ -58,9 +60,10 @@ def check_sources(address: str, step: int, is_finished: bool, is_restart: bool, 
         is_finished: Whether that is the run's last.
         is_restart: Whether the run has finished during this launch.
         allow_change: The launch's setting of that name.
+        unused_changes: Describes the allowed changes that the user may expect to extend the run, but don't.
 
     Raises:
-        UserError: The code has been edited since the script exited with 0.
+        UserError: The code or those settings have changed since the script exited with 0.
     """
     _opened[address] = hashes = relative_source_hashes()
     if not is_finished:
@@ -69,6 +72,13 @@ def check_sources(address: str, step: int, is_finished: bool, is_restart: bool, 
     if is_restart:
         return
     stored = run_briefly(lambda: read_sources(address)) or StoredSources()
+    keep_weights = "to keep that run's weights, and run only the code after training again"
+    if unused_changes and stored.exited and CODE not in allow_change:
+        raise UserError(
+            f"the run in {address} is finished at step {step}, and no further step is made with "
+            f"the change of {unused_changes}: to train with it, use another store or run directory; {keep_weights}: "
+            f"{remedies.allow_change([*allow_change, CODE])}"
+        )
     earlier = stored.exited or stored.trained
     edited = ", ".join(edited_sources(hashes, earlier))
     if not edited:
@@ -79,9 +89,12 @@ def check_sources(address: str, step: int, is_finished: bool, is_restart: bool, 
         return
     change = f"the code in {edited} has changed since the run in {address} finished at step {step}"
     if stored.exited and CODE not in allow_change:
+        # Other programs have their length in their fingerprints, so a longer one wouldn't have got here.
+        is_untried = launch_context.plan.loops and launch_context.plan.loops.nests and STEPS not in allow_change
+        extend = f"if the edit adds steps: {remedies.allow_change([STEPS])}; " if is_untried else ""
         raise UserError(
             f"{change}, and nothing is left to train: to train the new code, use another store or run directory; "
-            f"to keep that run's weights, and run only the code after training again: {remedies.allow_change([CODE])}"
+            f"{extend}{keep_weights}: {remedies.allow_change([CODE])}"
         )
     message = (
         f"{change}, so that run isn't trained again and keeps the earlier code's weights; to train again, give the "

@@ -219,22 +219,29 @@ class Arrival:
         return not path.is_symlink() and file_id(path) in self._open_files
 
 
-def with_rebuilt_files(journal: Journal, storage: FileStorage, manifest: Manifest) -> Manifest:
-    """Return a manifest with this start's versions of the large prepared files that training has changed since.
+def rebuilt_files(journal: Journal, storage: FileStorage, manifest: Manifest, allows_change: bool) -> dict[str, Entry]:
+    """Return the entries of the prepared files that keep this start's version instead of a manifest's.
 
-    Nothing has kept their earlier versions. But such a file is aside, so this start has prepared it again.
+    That is a large one that training has changed since. Nothing has kept its earlier version, but it is aside, so this
+    start has prepared it again. If the launch allows a change, it is also each small one but the caches, because such a
+    file may record the script's settings.
     """
-    entries = dict(manifest.entries)
+    caches = RunFiles.of(journal, journal.read()).caches if allows_change else set()
+    entries = dict[str, Entry]()
     for name, entry in manifest.entries.items():
         path = path_of(journal, name)
-        if entry.kind is not Kind.PREPARED or entry.hash or not path.is_file():
+        if entry.kind is not Kind.PREPARED or not path.is_file():
             continue
-        place = storage.find("aside", name)
-        if place and version_of(place) != (entry.num_bytes, entry.mtime_ns):
+        if entry.hash:
+            is_rebuilt = allows_change and name not in caches and not entry.equals(path)
+        else:
+            place = storage.find("aside", name)
+            is_rebuilt = place and version_of(place) != (entry.num_bytes, entry.mtime_ns)
+        if is_rebuilt:
             status = path.stat()
             entries[name] = Entry(entry.kind, status.st_size, status.st_mtime_ns, hash_of_start(path, status.st_size))
             storage.copy(path, "kept", entries[name].hash)
-    return Manifest(entries, manifest.originals)
+    return entries
 
 
 def put_back(journal: Journal, storage: FileStorage, areas: Sequence[Area] = ("arrived", "aside")) -> None:

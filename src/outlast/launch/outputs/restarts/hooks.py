@@ -16,7 +16,7 @@ from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal, note, note_last_prepared, note_training_start
 from outlast.launch.outputs.names import Namer, path_of
 from outlast.launch.outputs.records import Abandoned, Delete, Finished, Role, Write
-from outlast.launch.outputs.restarts.arrival import Arrival, put_back, with_rebuilt_files
+from outlast.launch.outputs.restarts.arrival import Arrival, put_back, rebuilt_files
 from outlast.launch.outputs.restarts.capture import ManifestBuilder
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, ManifestId
 from outlast.launch.outputs.restarts.observer import observer_of
@@ -60,6 +60,8 @@ class RankFiles:
         self._started_at = time.monotonic()
         self._has_arrived = False
         """Whether this process has restored the files for that point."""
+        self._rebuilt = dict[str, Entry]()
+        """The files from before training that keep this process's version at that point."""
         self._has_committed = False
         self._later_outputs = list[str]()
         """The stored files that have appeared after it."""
@@ -168,7 +170,10 @@ class RankFiles:
             if id.training == training and id.step > step:
                 self._manifests.remove(id)
         if manifest and not self._has_arrived:
-            manifest = with_rebuilt_files(journal, self._storage, manifest)
+            allows_change = bool(launch_context.config.checkpoint.allow_change)
+            self._rebuilt = rebuilt_files(journal, self._storage, manifest, allows_change)
+        if manifest:
+            manifest = replace(manifest, entries={**manifest.entries, **self._rebuilt})
         if step:
             put_back(journal, self._storage, ["arrived"] if self._has_arrived else ["arrived", "aside"])
         arrival = None

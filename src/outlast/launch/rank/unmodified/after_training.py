@@ -9,6 +9,7 @@ import json
 import os
 import random
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +19,7 @@ from outlast.core.engine.run_context import RunContext
 from outlast.core.lifecycle import effects, takeover
 from outlast.core.lifecycle.effects import JobState, JobStatus
 from outlast.core.lifecycle.ending import Continuation, FinishedGroup, Role, claim_rest_of_script
-from outlast.core.run_dir.checkpoint_files import SCRIPT_END, checkpoint_steps
+from outlast.core.run_dir.checkpoint_files import SCRIPT_END
 from outlast.errors import (
     EXIT_FAILED,
     EXIT_OK,
@@ -35,8 +36,8 @@ from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.launch.run_directory import script_outcome
 from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.muted_output import MutedOutput
+from outlast.programs.job_setup import has_checkpoint
 from outlast.programs.records.script_sources import record_exit
-from outlast.utils.background import run_briefly
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.processes.shutdown import flush_files
 
@@ -167,7 +168,8 @@ class AfterTraining:
         self._leads = continuation.role is Role.LEAD
         self.is_chosen = self._leads and self.is_exclusive
         was_found_finished = context.step == context.previous_step
-        if group.may_train_again and was_found_finished and context.ranks.wait_first(_has_next_checkpoint):
+        has_next_checkpoint = partial(has_checkpoint, launch_context.training)
+        if group.may_train_again and was_found_finished and context.ranks.wait_first(has_next_checkpoint):
             self.muted_output.begin()
             self._until_next_training.enter_context(awaiting_background_work())
         return self._leads
@@ -246,17 +248,6 @@ class AfterTraining:
             has_other_hosts = not isinstance(launch_context.plan.placement, Local)
             on_taking_the_end(f"g{group.number}.0", context.step, has_other_hosts)
         return continuation
-
-
-def _has_next_checkpoint() -> bool:
-    """Return whether the program's next training has a checkpoint, here or in the store."""
-    if launch_context.run_dir and checkpoint_steps(launch_context.run_dir):
-        return True
-    if not (store := launch_context.store_for({})):
-        return False
-    from outlast.core.store.checkpoint_store import CheckpointStore  # only a run with a store loads its code
-
-    return bool(run_briefly(lambda: CheckpointStore(store).valid_steps()))
 
 
 def _store_claims(context: RunContext, group: FinishedGroup) -> "StoreClaims | None":

@@ -221,6 +221,11 @@ class IteratorPositions:
                 n: log for each in self._stored["iterators"].values() for n, log in each["logs"]
             }
 
+    def discard_loader_readers(self) -> None:
+        """Leave the iterators that read a `DataLoader` at their starts."""
+        stored = self._stored.get("iterators", {})
+        self._stored["iterators"] = {path: each for path, each in stored.items() if not each["reads_loader"]}
+
     def finish_replay(self, replay_loaders: Callable[[], None], restore_values: Callable[[], None]) -> None:
         """Move the iterators to their stored positions. The caller then restores the RNGs and the other values.
 

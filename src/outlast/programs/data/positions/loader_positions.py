@@ -22,6 +22,7 @@ from outlast.programs.data.positions.observed_iterator import (
     Rereading,
     next_index,
     running,
+    without_batch_size,
 )
 from outlast.programs.data.positions.readers import (
     MARKER,
@@ -203,6 +204,25 @@ class LoaderPositions:
         self.needs_slow_way = stored.get("needs_slow_way")
         self.has_stored_reads = any(record.count for record in passes)
         self.rereadings = []
+
+    def stored_passes_by_depth(self) -> dict[int, int]:
+        """Return from how many passes the header of each loop had read, before the replay of any has begun."""
+        return {depth: len(loop.passes) for depth, loop in self._stored["loops"].items()} if self._stored else {}
+
+    def has_other_batch_size(self) -> bool:
+        """Return whether a loader that was in the middle of a pass now exists only with another batch size."""
+        stored = self._stored["loaders"] if self._stored else {}
+        unfinished = {key[0] for key, loader in stored.items() if not all(each.has_ended for each in loader["passes"])}
+        present = {description for description, _ in self._keyed_sources()}
+        datasets = {*map(without_batch_size, present)}
+        return any(without_batch_size(description) in datasets for description in unfinished - present)
+
+    def discard_stored(self) -> None:
+        """Give up the replay, so that all loaders begin with a new pass."""
+        for reader in (*self._loops.values(), *self._generators.values()):
+            reader.stored = None
+        self._stored = None
+        self._on_slow_read = None
 
     def take_slow_way(self, on_read: Callable[[], None], has_time: Callable[[], bool]) -> None:
         """Make the replay really read all batches, and begin with the earlier passes of the loaders that exist.

@@ -143,6 +143,11 @@ class ObservedLoader:
         return f"the DataLoader of {type(self.dataset).__name__}{length} (batch size {self._batch_size})"
 
 
+def without_batch_size(description: str) -> str:
+    """Return the part of a result of `ObservedLoader.describe` that describes the dataset."""
+    return description.rpartition(" (")[0]
+
+
 class ObservedIterator:
     """Wraps torch's iterator over a loader, and forwards any other attribute to it.
 

@@ -1,0 +1,171 @@
+"""Resumes a script that has another batch size or number of ranks.
+
+A stored position counts batches, so it would now skip or repeat samples. The loop that reads the data therefore begins
+again, with the newest weights and values. Only what the start of the epoch assigns, such as a running loss or a new
+loader, keeps the value that it has just got.
+
+With another number of ranks, all of them load the state of rank 0.
+"""
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from typing import Any
+
+import xxhash
+
+from outlast.config.context import remedies
+from outlast.core.engine.engine import Engine
+from outlast.core.gradients.numerics.rng import derive_seed, seed_all
+from outlast.core.run_dir.job_description import DATA
+from outlast.errors import UserError
+from outlast.programs.data.batch_contents import tensors_in
+from outlast.programs.data.positions.iterator_positions import IteratorPositions
+from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.data.streams.state_encoding import encode_state
+from outlast.programs.loops.cursor import Cursor
+from outlast.programs.loops.moments import read_rngs, write_rngs
+from outlast.programs.loops.position import Place
+from outlast.programs.loops.step_record import StepRecord
+from outlast.programs.state.tracking.program import TrackedProgram
+from outlast.programs.state.tracking.snapshot import Snapshot
+from outlast.utils.patching import assigned
+
+
+def length_of(header: Any) -> int | None:
+    """Return the length of a loop's header, if asking for it runs none of the script's code."""
+    return len(header) if type(header) in (range, list, tuple) else None
+
+
+def batch_size_of(item: Any) -> int | None:
+    """Return the first dimension of the first tensor in a loop's item, if it has one."""
+    return next((len(tensor) for tensor in tensors_in(item) if tensor.dim()), None)
+
+
+class BatchChanges:
+    """Watches a script's way back to its checkpoint for other batches, if the user has allowed a change.
+
+    Args:
+        engine: The training's engine.
+        cursor: Leads the script back.
+        program: The script's values.
+        loaders: The positions of its loaders.
+        iterators: Those of its other iterators.
+        stored_ranks: The number of ranks that have written the checkpoint.
+
+    Attributes:
+        reason: Why the epoch's data begins again, or "" if it doesn't.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        cursor: Cursor,
+        program: TrackedProgram,
+        loaders: LoaderPositions,
+        iterators: IteratorPositions,
+        stored_ranks: int,
+    ) -> None:
+        self._engine = engine
+        self._cursor = cursor
+        self._program = program
+        self._loaders = loaders
+        self._iterators = iterators
+        self._num_passes = loaders.stored_passes_by_depth()
+        self._at_pass: Snapshot | None = None
+        self._assigned_in_pass = set[str]()
+        self._has_other_ranks = stored_ranks != engine.ranks.size
+        self.reason = ""
+        if self._has_other_ranks:
+            self._restart(f"the number of ranks has changed from {stored_ranks} to {engine.ranks.size}")
+
+    def on_repeated_pass(self) -> None:
+        """Note that the code between two loops is about to run again."""
+        self._at_pass = self._program.snapshot()
+
+    def items_of(self, header: Any) -> Iterator[Any]:
+        """Return all items of the loop that the script enters, and have it begin again if they are other batches.
+
+        Raises:
+            UserError: That loop is the outermost, and its position counts more than one epoch's batches.
+        """
+        depth = len(self._cursor.positions) - 1
+        position = self._cursor.positions[-1]
+        if self._at_pass:
+            self._assigned_in_pass |= {change.name for change in self._program.changes(self._at_pass)}
+            self._at_pass = None
+        if not self.reason and self._loaders.has_other_batch_size():
+            self._restart("the batch size has changed")
+        if not self.reason and depth and position.length not in (None, length_of(header)):
+            self._restart("the loop over the data has another length", depth)
+        items = self._loaders.iterate(depth, header)
+        may_have_other_size = not self.reason and position.batch_size is not None and not self._num_passes.get(depth)
+        if position.num_passes and not may_have_other_size:
+            return items
+        # A loop that begins again must shuffle now, with the random numbers that a later resume will give it too.
+        first = [*itertools.islice(items, 1)]
+        if may_have_other_size and batch_size_of(first) != position.batch_size:
+            self._restart("the batch size has changed", depth)
+        return itertools.chain(first, items)
+
+    def _restart(self, reason: str, depth: int | None = None) -> None:
+        """Have the loop at some depth begin again. By default, that is the innermost one that has read a loader."""
+        self.reason = reason
+        if depth is None:
+            readers = [each for each, count in self._num_passes.items() if count]
+            depth = max(readers, default=self._cursor.target_depth or None)
+        if depth == 0 and self._num_passes.get(0) != 1:
+            raise UserError(
+                f"{reason}, but the run's position is a count of batches in its outermost loop, so it would skip or "
+                "repeat samples: use the former setting, or start a new run from this one's weights in another "
+                "directory or store"
+            )
+        self._loaders.discard_stored()
+        self._iterators.discard_loader_readers()
+        if depth is not None:
+            self._cursor.begin_again(depth)
+
+    def keeping_start_of_epoch(self) -> AbstractContextManager[None]:
+        """Return a context manager in which the tracker doesn't restore what a restarted epoch has just assigned."""
+        if not self.reason:
+            return nullcontext()
+        return assigned(self._program, "untracked", [*self._program.untracked, *self._assigned_in_pass])
+
+    def check_first_step(self, record: StepRecord) -> None:
+        """Check that the ranks have their own samples, if there are more or fewer of them. All ranks call this.
+
+        Raises:
+            UserError: Two have the same, as when they have loaded rank 0's state of a private generator.
+        """
+        engine = self._engine
+        if not self._has_other_ranks or engine.ranks.size == 1 or DATA in engine.config.checkpoint.allow_change:
+            return
+        batches = engine.ranks.all(record.data)
+        if all(each == batches[0] for each in batches):
+            raise UserError(
+                f"all ranks have the same batch in step {engine.step + 1}, because each has continued from the state "
+                "of rank 0: use the former number of ranks, or start a new run from this one's weights in another "
+                f"directory or store. Only if the ranks should have the same, add {remedies.allow_change([DATA])}"
+            )
+
+
+def with_own_random_numbers[P: Place](place: P, engine: Engine, at_entry: Mapping[str, Any]) -> P:
+    """Return rank 0's place with new states for the RNGs that the script has seeded differently on this rank.
+
+    All ranks call this together. `at_entry` has the states with which this rank has reached its loop.
+    """
+    ranks = engine.ranks
+    hashes = {name: xxhash.xxh3_64_hexdigest(encode_state(state)) for name, state in at_entry.items()}
+    of_first = ranks.first(hashes)
+    own_names: Sequence[str] = [name for name in hashes if hashes[name] != of_first.get(name)]
+
+    def with_own(states: Mapping[str, Any], moment: int) -> dict[str, Any]:
+        seed_all(derive_seed(0, engine.step, ranks.rank, moment))
+        seeded = read_rngs()
+        return {**states, **{name: seeded[name] for name in own_names}}
+
+    at_moments = {number: with_own(states, number) for number, states in place.rngs_at_moments.items()}
+    place = replace(place, rngs=with_own(place.rngs, -1), rngs_at_moments=at_moments)
+    write_rngs(at_entry)
+    return place

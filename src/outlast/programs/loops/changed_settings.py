@@ -1,0 +1,172 @@
+"""Lets a script's changed settings take effect in the objects that a resume loads.
+
+A variable that training leaves alone isn't stored, so the script's new value applies by itself. But a checkpoint has
+the whole state of optimizers, schedulers and buffers, and loading it would bring back their old settings. So it also
+has what those were at the start, and a resume keeps whatever the script now sets to something else.
+"""
+
+import copy
+import inspect
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
+
+from outlast.core.checkpoint.state_dict import StoredState
+from outlast.errors import UserError
+from outlast.programs.state.constant_tensors import content_hash, content_hashes
+from outlast.programs.state.fingerprint.allowed_changes import Changes, apply_changes
+from outlast.programs.state.fingerprint.custom_loop import state_settings
+from outlast.programs.state.fingerprint.hyperparameters import short_hash
+from outlast.programs.state.fingerprint.initial_state import leaves
+from outlast.programs.state.object_keys import object_label, unique_labels
+from outlast.programs.state.stateful_objects import StatefulObjects
+from outlast.programs.state.tensor_inventory import buffers
+
+_RATES = ("base_lrs", "_last_lr")
+"""The entries of a scheduler's state that `apply_changes` scales with the learning rate."""
+
+
+@dataclass(frozen=True)
+class InitialSettings:
+    """How a script has set up its objects when it enters its loop. Checkpoints store these fields.
+
+    Attributes:
+        values: The settings of its optimizers, schedulers and loss scalers, such as `AdamW.param_groups.0.lr`.
+        buffers: A hash of each persistent buffer.
+        trained: A hash of which parameters require a gradient, and of which are in each optimizer's groups.
+    """
+
+    values: Mapping[str, str]
+    buffers: Mapping[str, str]
+    trained: str
+
+    @classmethod
+    def of(cls, objects: StatefulObjects) -> "InitialSettings":
+        """Describe the present state of some objects."""
+        inventory = objects.inventory()
+        trainable = [name for name, p in inventory.parameters.items() if p.requires_grad]
+        return cls(
+            values={name: value for name, value in state_settings(objects.others).items() if ".params." not in name},
+            buffers=content_hashes(_buffers_of(objects), on_gpu=True),  # which gives one result on all devices
+            trained=short_hash([repr(trainable), repr([*inventory.groups.values()])]),
+        )
+
+    def before(self, fingerprint_changes: Changes) -> "InitialSettings":
+        """Return the settings of a checkpoint that has none, as far as the changes of its fingerprint show them."""
+        old_values = {new: old for old, new in fingerprint_changes.values() if isinstance(old, str)}
+        return replace(self, values={name: old_values.get(value, value) for name, value in self.values.items()})
+
+
+class SettingChanges:
+    """The settings in which a script's start differs from that of a checkpoint. Construct this before training.
+
+    Args:
+        objects: The script's objects.
+        stored: The checkpoint's settings.
+        present: This start's.
+        changes_buffers: Whether other buffers are intended. Otherwise they may only be random.
+
+    Attributes:
+        settings: The settings with which the run continues.
+
+    Raises:
+        UserError: The script trains other parameters.
+    """
+
+    def __init__(
+        self, objects: StatefulObjects, stored: InitialSettings, present: InitialSettings, changes_buffers: bool
+    ) -> None:
+        if objects.ranks.any(stored.trained != present.trained):
+            raise UserError(
+                "the script freezes other parameters than when this run began, or gives its optimizers other ones, "
+                "which the checkpoint would undo: train the same parameters, or start a new run from this one's "
+                "weights in another directory or store"
+            )
+        self._objects = objects
+        self._stored = stored
+        self.settings = present if changes_buffers else replace(present, buffers=stored.buffers)
+        pairs = {
+            name: (stored.values.get(name), present.values.get(name)) for name in {**stored.values, **present.values}
+        }
+        self._changes = {name: (old, new) for name, (old, new) in pairs.items() if old != new}
+        self._initial = objects.capture().plain
+        self._buffers = {
+            name: buffer.clone()
+            for name, buffer in _buffers_of(objects).items()
+            if name in stored.buffers and self.settings.buffers[name] != stored.buffers[name]
+        }
+        self._schedules = list[_Schedule]()
+
+    def follow_schedules(self) -> None:
+        """Have the schedulers whose course may be another continue as if they had always had their new settings."""
+        labels = unique_labels([object_label(each) for each in self._objects.others])
+        schedulers = {label: o for label, o in zip(labels, self._objects.others, strict=True) if _is_scheduler(o)}
+        parts = {id(part) for each in schedulers.values() for _, part in leaves(vars(each), "")}
+        outermost = {label: each for label, each in schedulers.items() if id(each) not in parts}
+        for label, scheduler in outermost.items():
+            changed = [name for name in self._changes if name.startswith(f"{label}.")]
+            has_other_course = any({*name.split(".")}.isdisjoint(_RATES) for name in changed)
+            # Its function isn't part of its state, and may read any setting.
+            has_function = any(isinstance(part, LambdaLR) for _, part in leaves([scheduler, vars(scheduler)], ""))
+            # The order in which the script steps several schedulers isn't known.
+            is_alone = sum(other.optimizer is scheduler.optimizer for other in outermost.values()) == 1
+            if (has_other_course or has_function) and is_alone and _steps_without_metric(scheduler):
+                self._schedules.append(_Schedule(scheduler))
+
+    def applied_to(self, stored: StoredState) -> StoredState:
+        """Return a checkpoint in which the optimizers, the schedulers and the loss scalers have the new settings."""
+        if not self._changes:
+            return stored
+        plain = apply_changes(stored.facts["plain"], self._initial, self._changes)
+        return replace(stored, facts={**stored.facts, "plain": plain})
+
+    @torch.no_grad()
+    def after_load(self) -> None:
+        """Give the buffers that training has left alone their new values, and move the schedulers."""
+        live = _buffers_of(self._objects)
+        for name, value in self._buffers.items():
+            if content_hash(live[name], on_gpu=True) == self._stored.buffers[name]:
+                live[name].data = value.to(live[name].device)
+        for schedule in self._schedules:
+            schedule.repeat()
+
+
+class _Schedule:
+    """A scheduler in its initial state. Most compute each rate from the last, so new settings alone wouldn't do."""
+
+    def __init__(self, scheduler: LRScheduler) -> None:
+        self._scheduler = scheduler
+        self._state = copy.deepcopy(scheduler.state_dict())
+        self._rates = copy.deepcopy([group["lr"] for group in scheduler.optimizer.param_groups])
+
+    def repeat(self) -> None:
+        """Return to that state, and make as many steps as the scheduler has made."""
+        scheduler = self._scheduler
+        groups = scheduler.optimizer.param_groups
+        if len(groups) != len(self._rates):  # training has added one
+            return
+        num_steps = scheduler.last_epoch - self._state["last_epoch"]
+        scheduler.load_state_dict(copy.deepcopy(self._state))
+        for group, rate in zip(groups, self._rates, strict=True):
+            group["lr"] = group["lr"].copy_(rate) if isinstance(rate, Tensor) else rate
+        with warnings.catch_warnings(action="ignore"):  # of steps before the optimizer's
+            for _ in range(num_steps):
+                scheduler.step()
+
+
+def _is_scheduler(value: Any) -> bool:
+    return isinstance(value, LRScheduler) and hasattr(value, "last_epoch")
+
+
+def _steps_without_metric(scheduler: LRScheduler) -> bool:
+    parameters = inspect.signature(scheduler.step).parameters.values()
+    return all(each.default is not each.empty for each in parameters)
+
+
+def _buffers_of(objects: StatefulObjects) -> dict[str, Tensor]:
+    return buffers(objects.tree.buffer_owners())[0]
