@@ -76,6 +76,9 @@ def options_for(plan: LoopPlan | None, options: LaunchOptions) -> LaunchOptions:
     if not (plan and plan.nests):
         return options
     ranks = options.script_options.data_parallel or options.ranks
+    explicit = {key for key, origin in options.origins.items() if origin.is_explicit}
+    if "ranks_per_group" in explicit and "data_parallel" not in explicit:  # which is then only the run's earlier number
+        ranks = options.ranks
     sizes = {
         "fault_tolerance.group_size": 1,
         "fault_tolerance.min_replica_size": 1,

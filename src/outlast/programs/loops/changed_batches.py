@@ -4,20 +4,23 @@ A stored position counts batches, so it would now skip or repeat samples. The lo
 again, with the newest weights and values. Only what the start of the epoch assigns, such as a running loss or a new
 loader, keeps the value that it has just got.
 
-With another number of ranks, all of them load the state of rank 0.
+With another number of ranks, all of them load the state of rank 0. A rank then gets new random numbers from each RNG
+that the script has seeded differently there.
 """
 
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+import torch
 import xxhash
 
 from outlast.config.context import remedies
 from outlast.core.engine.engine import Engine
-from outlast.core.gradients.numerics.rng import derive_seed, seed_all
+from outlast.core.gradients.numerics.rng import GENERATORS, derive_seed, generator_states, seed_all
 from outlast.core.run_dir.job_description import DATA
 from outlast.errors import UserError
 from outlast.programs.data.batch_contents import tensors_in
@@ -77,7 +80,11 @@ class BatchChanges:
         self._assigned_in_pass = set[str]()
         self._has_other_ranks = stored_ranks != engine.ranks.size
         self.reason = ""
+        self._own_generators = list[Any]()
+        self._seeds = (derive_seed(1, engine.step, engine.ranks.rank, number) for number in itertools.count())
         if self._has_other_ranks:
+            private = {each.name: each.value for each in program.initial.entries.values() if _is_generator(each.value)}
+            self._own_generators = [private[name] for name in _unlike_first_rank(generator_states(private), engine)]
             self._restart(f"the number of ranks has changed from {stored_ranks} to {engine.ranks.size}")
 
     def on_repeated_pass(self) -> None:
@@ -126,17 +133,21 @@ class BatchChanges:
         if depth is not None:
             self._cursor.begin_again(depth)
 
-    def keeping_start_of_epoch(self) -> AbstractContextManager[None]:
-        """Return a context manager in which the tracker doesn't restore what a restarted epoch has just assigned."""
-        if not self.reason:
-            return nullcontext()
-        return assigned(self._program, "untracked", [*self._program.untracked, *self._assigned_in_pass])
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """Context manager for restoring values, which spares what a restarted epoch or this rank must have anew."""
+        program = self._program
+        spared = self._assigned_in_pass if self.reason else ()
+        with assigned(program, "untracked", [*program.untracked, *spared]):
+            yield
+        for generator in self._own_generators:
+            _seed(generator, next(self._seeds))
 
     def check_first_step(self, record: StepRecord) -> None:
         """Check that the ranks have their own samples, if there are more or fewer of them. All ranks call this.
 
         Raises:
-            UserError: Two have the same, as when they have loaded rank 0's state of a private generator.
+            UserError: Two have the same, as when they have loaded rank 0's position in the data.
         """
         engine = self._engine
         if not self._has_other_ranks or engine.ranks.size == 1 or DATA in engine.config.checkpoint.allow_change:
@@ -156,9 +167,7 @@ def with_own_random_numbers[P: Place](place: P, engine: Engine, at_entry: Mappin
     All ranks call this together. `at_entry` has the states with which this rank has reached its loop.
     """
     ranks = engine.ranks
-    hashes = {name: xxhash.xxh3_64_hexdigest(encode_state(state)) for name, state in at_entry.items()}
-    of_first = ranks.first(hashes)
-    own_names: Sequence[str] = [name for name in hashes if hashes[name] != of_first.get(name)]
+    own_names = _unlike_first_rank(at_entry, engine)
 
     def with_own(states: Mapping[str, Any], moment: int) -> dict[str, Any]:
         seed_all(derive_seed(0, engine.step, ranks.rank, moment))
@@ -169,3 +178,23 @@ def with_own_random_numbers[P: Place](place: P, engine: Engine, at_entry: Mappin
     place = replace(place, rngs=with_own(place.rngs, -1), rngs_at_moments=at_moments)
     write_rngs(at_entry)
     return place
+
+
+def _unlike_first_rank(states: Mapping[str, Any], engine: Engine) -> list[str]:
+    """Return the names of the RNG states that differ from those of rank 0. All ranks call this together."""
+    hashes = {name: xxhash.xxh3_64_hexdigest(encode_state(state)) for name, state in states.items()}
+    of_first = engine.ranks.first(hashes)
+    return [name for name in hashes if hashes[name] != of_first.get(name)]
+
+
+def _is_generator(value: Any) -> bool:
+    return type(value) in GENERATORS  # a subclass may have no state, as `random.SystemRandom`
+
+
+def _seed(generator: Any, seed: int) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    elif isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    else:
+        generator.seed(seed % 2**32)

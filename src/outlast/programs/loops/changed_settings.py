@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from outlast.core.checkpoint.state_dict import StoredState
@@ -50,8 +51,9 @@ class InitialSettings:
         """Describe the present state of some objects."""
         inventory = objects.inventory()
         trainable = [name for name, p in inventory.parameters.items() if p.requires_grad]
+        values = {name: value for name, value in state_settings(objects.others).items() if ".params." not in name}
         return cls(
-            values={name: value for name, value in state_settings(objects.others).items() if ".params." not in name},
+            values=values | {name: repr(tensor.item()) for name, tensor in _tensor_settings(objects).items()},
             buffers=content_hashes(_buffers_of(objects), on_gpu=True),  # which gives one result on all devices
             trained=short_hash([repr(trainable), repr([*inventory.groups.values()])]),
         )
@@ -127,7 +129,12 @@ class SettingChanges:
 
     @torch.no_grad()
     def after_load(self) -> None:
-        """Give the buffers that training has left alone their new values, and move the schedulers."""
+        """Change the tensors among the settings, and the buffers that training has left alone. Move the schedulers."""
+        # Several groups may share one tensor, and a scheduler may have changed it.
+        for tensor, name in {tensor: name for name, tensor in _tensor_settings(self._objects).items()}.items():
+            old, new = self._changes.get(name, (None, None))
+            if old and new:
+                tensor.fill_(tensor.item() * float(new) / float(old) if float(old) else float(new))
         live = _buffers_of(self._objects)
         for name, value in self._buffers.items():
             if content_hash(live[name], on_gpu=True) == self._stored.buffers[name]:
@@ -166,6 +173,18 @@ def _is_scheduler(value: Any) -> bool:
 def _steps_without_metric(scheduler: LRScheduler) -> bool:
     parameters = inspect.signature(scheduler.step).parameters.values()
     return all(each.default is not each.empty for each in parameters)
+
+
+def _tensor_settings(objects: StatefulObjects) -> dict[str, Tensor]:
+    """Return the numbers that optimizers and schedulers have as tensors, such as a compiled optimizer's rate."""
+    labels = unique_labels([object_label(each) for each in objects.others])
+    found = dict[str, Any]()
+    for label, each in zip(labels, objects.others, strict=True):
+        if isinstance(each, Optimizer):
+            found.update(leaves([group | {"params": ()} for group in each.param_groups], f"{label}.param_groups"))
+        elif isinstance(each, LRScheduler):
+            found.update(leaves(each.state_dict(), label))
+    return {name: value for name, value in found.items() if isinstance(value, Tensor) and value.numel() == 1}
 
 
 def _buffers_of(objects: StatefulObjects) -> dict[str, Tensor]:

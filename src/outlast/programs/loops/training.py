@@ -295,7 +295,7 @@ class ScriptTraining:
             write_rngs(self._moments.rngs[number])
             self.cursor.positions[-1].at_entry = self.record_moment()
             return
-        with self._keeping_start_of_epoch():
+        with self._restoring():
             self._moments.restore(number)
         if repeats_pass:
             if self._batch_changes:
@@ -303,8 +303,8 @@ class ScriptTraining:
             self._until_next_loop.enter_context(diverting_writes(self._engine.run_dir))
             self._until_next_loop.enter_context(awaiting_background_work())  # the arrival undoes what that writes
 
-    def _keeping_start_of_epoch(self) -> AbstractContextManager[None]:
-        return self._batch_changes.keeping_start_of_epoch() if self._batch_changes else nullcontext()
+    def _restoring(self) -> AbstractContextManager[None]:
+        return self._batch_changes.restoring() if self._batch_changes else nullcontext()
 
     def on_arrival(self) -> None:
         """Restore the whole state.
@@ -314,7 +314,7 @@ class ScriptTraining:
         """
         resume = self._resume
         assert resume is not None
-        with self._keeping_start_of_epoch():
+        with self._restoring():
             self._iterators.finish_replay(self._loaders.finish_replay, resume.restore_values)
             self._muted_output.discard()
             if not self.ending:
@@ -341,7 +341,7 @@ class ScriptTraining:
         verifier.allows_lost = self._tracker.starts_afresh
         verifier.lacks_values = bool(self._tracker.loaded and self._tracker.loaded.lost)
         if changes := self._batch_changes:  # each rank may have a list of its own, and only some another length
-            changes.reason = self._engine.ranks.error(changes.reason)
+            changes.reason = max(self._engine.ranks.all(changes.reason))
         if changes and changes.reason:
             verifier.on_other_batches(changes.reason)
         else:

@@ -89,6 +89,14 @@ def test_a_changed_setting_takes_effect_and_lasts(
     assert "verified the resume" in outcome.output
 
 
+def test_a_rate_in_a_tensor_changes_too(tmp_path: Path) -> None:
+    text = SCHEDULED.replace("SCHEDULER", "StepLR(optimizer, 3)").replace("0.01)", "torch.tensor(0.01))")
+    script = killed(tmp_path, text)
+    script.edit(text.replace("0.01", "0.005"))
+    expected = plain_result(tmp_path, text.replace("pass  # CHANGE", f"if step == 8: {HALVED}"))
+    assert script.run(8, **allowing("computation")).result == expected
+
+
 def test_a_buffer_that_is_random_keeps_the_checkpoints_value(tmp_path: Path) -> None:
     text = SCHEDULED.replace("SCHEDULER", COSINE)
     script = killed(tmp_path, text)
@@ -105,7 +113,12 @@ def test_other_trained_parameters_are_rejected(tmp_path: Path) -> None:
 
 
 def test_a_new_initial_value_that_has_no_effect_is_named(tmp_path: Path) -> None:
-    text = f"{SETUP}\nnoise = 0.5\nfor x in itertools.chain(loader, loader, loader):\n    noise /= 2\n    update(x + noise)\n"
+    text = f"""{SETUP}
+noise = 0.5
+for x in itertools.chain(loader, loader, loader):
+    noise /= 2
+    update(x + noise)
+"""
     script = killed(tmp_path, text + "finish(model)")
     script.edit(text.replace("0.5", "0.7") + "finish(model)")
     outcome = script.run(8, **allowing("computation"))
