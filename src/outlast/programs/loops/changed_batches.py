@@ -17,13 +17,13 @@ from typing import Any
 import numpy as np
 import torch
 import xxhash
+from torch import Tensor
 
 from outlast.config.context import remedies
 from outlast.core.engine.engine import Engine
 from outlast.core.gradients.numerics.rng import GENERATORS, derive_seed, generator_states, seed_all
 from outlast.core.run_dir.job_description import DATA
 from outlast.errors import UserError
-from outlast.programs.data.batch_contents import tensors_in
 from outlast.programs.data.positions.iterator_positions import IteratorPositions
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.data.streams.state_encoding import encode_state
@@ -31,9 +31,12 @@ from outlast.programs.loops.cursor import Cursor
 from outlast.programs.loops.moments import read_rngs, write_rngs
 from outlast.programs.loops.position import Place
 from outlast.programs.loops.step_record import StepRecord
-from outlast.programs.state.tracking.program import TrackedProgram
 from outlast.programs.state.tracking.snapshot import Snapshot
+from outlast.programs.state.tracking.tracker import StateTracker
 from outlast.utils.patching import assigned
+
+_MAX_PARTS = 8
+"""How many parts of an item are searched for a tensor."""
 
 
 def length_of(header: Any) -> int | None:
@@ -41,9 +44,14 @@ def length_of(header: Any) -> int | None:
     return len(header) if type(header) in (range, list, tuple) else None
 
 
-def batch_size_of(item: Any) -> int | None:
-    """Return the first dimension of the first tensor in a loop's item, if it has one."""
-    return next((len(tensor) for tensor in tensors_in(item) if tensor.dim()), None)
+def batch_size_of(item: Any, depth: int = 3) -> int | None:
+    """Return the first dimension of the first tensor in a loop's item, if it has one. This runs none of its code."""
+    if type(item) is Tensor:
+        return item.size(0) if item.dim() else None
+    if not depth or type(item) not in (tuple, list, dict):
+        return None
+    parts = itertools.islice(item.values() if type(item) is dict else item, _MAX_PARTS)
+    return next(filter(None, (batch_size_of(part, depth - 1) for part in parts)), None)
 
 
 class BatchChanges:
@@ -52,10 +60,11 @@ class BatchChanges:
     Args:
         engine: The training's engine.
         cursor: Leads the script back.
-        program: The script's values.
+        tracker: Has the script's values.
         loaders: The positions of its loaders.
         iterators: Those of its other iterators.
         stored_ranks: The number of ranks that have written the checkpoint.
+        is_extension: Whether the run is finished, and may only become longer.
 
     Attributes:
         reason: Why the epoch's data begins again, or "" if it doesn't.
@@ -65,19 +74,24 @@ class BatchChanges:
         self,
         engine: Engine,
         cursor: Cursor,
-        program: TrackedProgram,
+        tracker: StateTracker,
         loaders: LoaderPositions,
         iterators: IteratorPositions,
         stored_ranks: int,
+        is_extension: bool,
     ) -> None:
         self._engine = engine
         self._cursor = cursor
-        self._program = program
+        self._tracker = tracker
+        self._program = program = tracker.program
         self._loaders = loaders
         self._iterators = iterators
         self._num_passes = loaders.stored_passes_by_depth()
         self._at_pass: Snapshot | None = None
+        self._is_extension = is_extension
         self._assigned_in_pass = set[str]()
+        self._epoch_settings = set[str]()
+        """Those of these names that hold a number which the steps leave alone, and so may follow from a setting."""
         self._has_other_ranks = stored_ranks != engine.ranks.size
         self.reason = ""
         self._own_generators = list[Any]()
@@ -91,6 +105,17 @@ class BatchChanges:
         """Note that the code between two loops is about to run again."""
         self._at_pass = self._program.snapshot()
 
+    def on_entry(self, moment: int) -> None:
+        """Note that this code has run, given the number of the stored moment at its end."""
+        assert self._at_pass
+        changes = self._program.changes(self._at_pass)
+        self._at_pass = None
+        self._assigned_in_pass |= {change.name for change in changes}
+        # A number may also follow from the weights, which were others. A longer run has had the stored one.
+        if not self._is_extension:
+            numbers = {change.name for change in changes if type(change.value) in (int, float, bool)}
+            self._epoch_settings |= numbers - self._tracker.changed_since(moment)
+
     def items_of(self, header: Any) -> Iterator[Any]:
         """Return all items of the loop that the script enters, and have it begin again if they are other batches.
 
@@ -99,13 +124,10 @@ class BatchChanges:
         """
         depth = len(self._cursor.positions) - 1
         position = self._cursor.positions[-1]
-        if self._at_pass:
-            self._assigned_in_pass |= {change.name for change in self._program.changes(self._at_pass)}
-            self._at_pass = None
         if not self.reason and self._loaders.has_other_batch_size():
             self._restart("the batch size has changed")
-        if not self.reason and depth and position.length not in (None, length_of(header)):
-            self._restart("the loop over the data has another length", depth)
+        if not self.reason and depth and self._cursor.is_innermost and position.length not in (None, length_of(header)):
+            self._restart("the innermost loop has another length", depth)
         items = self._loaders.iterate(depth, header)
         may_have_other_size = not self.reason and position.batch_size is not None and not self._num_passes.get(depth)
         if position.num_passes and not may_have_other_size:
@@ -135,9 +157,9 @@ class BatchChanges:
 
     @contextmanager
     def restoring(self) -> Iterator[None]:
-        """Context manager for restoring values, which spares what a restarted epoch or this rank must have anew."""
+        """Context manager for restoring values, which spares what this epoch or this rank must have anew."""
         program = self._program
-        spared = self._assigned_in_pass if self.reason else ()
+        spared = self._assigned_in_pass if self.reason else self._epoch_settings
         with assigned(program, "untracked", [*program.untracked, *spared]):
             yield
         for generator in self._own_generators:

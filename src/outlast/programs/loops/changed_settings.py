@@ -25,7 +25,7 @@ from outlast.programs.state.fingerprint.custom_loop import state_settings
 from outlast.programs.state.fingerprint.hyperparameters import short_hash
 from outlast.programs.state.fingerprint.initial_state import leaves
 from outlast.programs.state.object_keys import object_label, unique_labels
-from outlast.programs.state.stateful_objects import StatefulObjects
+from outlast.programs.state.stateful_objects import StatefulObjects, numeric_leaves
 from outlast.programs.state.tensor_inventory import buffers
 
 _RATES = ("base_lrs", "_last_lr")
@@ -60,8 +60,12 @@ class InitialSettings:
 
     def before(self, fingerprint_changes: Changes) -> "InitialSettings":
         """Return the settings of a checkpoint that has none, as far as the changes of its fingerprint show them."""
-        old_values = {new: old for old, new in fingerprint_changes.values() if isinstance(old, str)}
-        return replace(self, values={name: old_values.get(value, value) for name, value in self.values.items()})
+        values = dict(self.values)
+        for key, (old, new) in fingerprint_changes.items():
+            setting = key.rpartition(".")[2]
+            copies = {setting, "initial_lr", *_RATES} if setting == "lr" else {setting}
+            values |= {name: old for name in values if values[name] == new and copies.intersection(name.split("."))}
+        return replace(self, values=values)
 
 
 class SettingChanges:
@@ -75,6 +79,8 @@ class SettingChanges:
 
     Attributes:
         settings: The settings with which the run continues.
+        new_buffers: The buffers that begin with another value, by name.
+        random_buffers: The names of those that do so although the user has allowed no change.
 
     Raises:
         UserError: The script trains other parameters.
@@ -91,34 +97,60 @@ class SettingChanges:
             )
         self._objects = objects
         self._stored = stored
-        self.settings = present if changes_buffers else replace(present, buffers=stored.buffers)
+        others = {name for name, each in present.buffers.items() if stored.buffers.get(name, each) != each}
+        # One that differs for no reason is random. It is dropped, so that no later change replaces it either.
+        self.random_buffers = set[str]() if changes_buffers else others
+        known = present.buffers.keys() & stored.buffers.keys() - self.random_buffers
+        self.settings = replace(present, buffers={name: present.buffers[name] for name in sorted(known)})
         pairs = {
             name: (stored.values.get(name), present.values.get(name)) for name in {**stored.values, **present.values}
         }
         self._changes = {name: (old, new) for name, (old, new) in pairs.items() if old != new}
         self._initial = objects.capture().plain
-        self._buffers = {
-            name: buffer.clone()
-            for name, buffer in _buffers_of(objects).items()
-            if name in stored.buffers and self.settings.buffers[name] != stored.buffers[name]
-        }
+        self.new_buffers = {name: each.clone() for name, each in _buffers_of(objects).items() if name in others & known}
         self._schedules = list[_Schedule]()
 
-    def follow_schedules(self) -> None:
-        """Have the schedulers whose course may be another continue as if they had always had their new settings."""
-        labels = unique_labels([object_label(each) for each in self._objects.others])
-        schedulers = {label: o for label, o in zip(labels, self._objects.others, strict=True) if _is_scheduler(o)}
-        parts = {id(part) for each in schedulers.values() for _, part in leaves(vars(each), "")}
-        outermost = {label: each for label, each in schedulers.items() if id(each) not in parts}
-        for label, scheduler in outermost.items():
+    def follow_schedules(self, stored: StoredState, may_have_other_functions: bool) -> None:
+        """Have the schedulers whose course may be another continue as if they had always had their new settings.
+
+        Args:
+            stored: The checkpoint.
+            may_have_other_functions: Whether a `LambdaLR`'s function, which isn't stored, may read a changed setting.
+
+        Raises:
+            UserError: That is impossible for one, and it would continue from a rate of 0.
+        """
+        if not (self._changes or may_have_other_functions):
+            return
+        named = self._objects.named
+        labels = dict(zip(named, unique_labels([*map(object_label, named.values())]), strict=True))
+        plain = stored.facts["plain"]
+        values = {name: value for key in named for name, value in numeric_leaves(plain.get(key), labels[key])}
+        label_of = {id(each): labels[key] for key, each in named.items()}
+        schedulers = [*filter(_is_scheduler, named.values())]
+        parts = {id(part) for each in schedulers for _, part in leaves(vars(each), "")}
+        outermost = [each for each in schedulers if id(each) not in parts]
+        for scheduler in filter(_steps_without_metric, outermost):
+            label = label_of[id(scheduler)]
+            optimizer = label_of.get(id(scheduler.optimizer))
+            groups = range(len(scheduler.optimizer.param_groups))
+            rates = [values.get(f"{optimizer}.param_groups.{index}.lr") for index in groups]
+            # Repeating its steps would undo whatever another scheduler, or the script itself, has done to the rates.
+            is_alone = sum(other.optimizer is scheduler.optimizer for other in outermost) == 1
+            has_set_rates = rates == [values.get(f"{label}._last_lr.{index}") for index in groups]
+            bases = [f"{label}.base_lrs.{index}" for index in groups]
+            has_own_bases = all(values.get(name) in (None, self._stored.values.get(name)) for name in bases)
             changed = [name for name in self._changes if name.startswith(f"{label}.")]
             has_other_course = any({*name.split(".")}.isdisjoint(_RATES) for name in changed)
-            # Its function isn't part of its state, and may read any setting.
             has_function = any(isinstance(part, LambdaLR) for _, part in leaves([scheduler, vars(scheduler)], ""))
-            # The order in which the script steps several schedulers isn't known.
-            is_alone = sum(other.optimizer is scheduler.optimizer for other in outermost.values()) == 1
-            if (has_other_course or has_function) and is_alone and _steps_without_metric(scheduler):
-                self._schedules.append(_Schedule(scheduler))
+            if is_alone and has_set_rates and has_own_bases:
+                if has_other_course or (has_function and may_have_other_functions):
+                    self._schedules.append(_Schedule(scheduler))
+            elif has_other_course and all(rate == "0.0" for rate in rates):
+                raise UserError(
+                    f"{changed[0]} has changed, but that scheduler isn't all that sets the learning rate, so it would "
+                    "continue from the present rate of 0: use the former setting, or start a new run"
+                )
 
     def applied_to(self, stored: StoredState) -> StoredState:
         """Return a checkpoint in which the optimizers, the schedulers and the loss scalers have the new settings."""
@@ -136,7 +168,7 @@ class SettingChanges:
             if old and new:
                 tensor.fill_(tensor.item() * float(new) / float(old) if float(old) else float(new))
         live = _buffers_of(self._objects)
-        for name, value in self._buffers.items():
+        for name, value in self.new_buffers.items():
             if content_hash(live[name], on_gpu=True) == self._stored.buffers[name]:
                 live[name].data = value.to(live[name].device)
         for schedule in self._schedules:

@@ -31,6 +31,7 @@ class LoopPosition:
         at_pass: The number of the moment at the top of its latest pass, if that was recorded.
         length: The length of its header, if that is a range, a list or a tuple.
         batch_size: The first dimension of the first tensor in its first item, if that had one.
+        num_early_exits: For the outermost loop, how often the script has left an inner one that hadn't run out.
     """
 
     entry: int = 0
@@ -41,6 +42,7 @@ class LoopPosition:
     at_pass: int | None = None
     length: int | None = None
     batch_size: int | None = None
+    num_early_exits: int = 0
 
 
 class CursorListener(Protocol):
@@ -118,6 +120,11 @@ class Cursor:
         return [n for each in positions for n in (each.at_entry, each.at_pass) if n is not None]
 
     @property
+    def is_innermost(self) -> bool:
+        """Whether all loops of the nest are open."""
+        return len(self.positions) == len(self._names)
+
+    @property
     def target_depth(self) -> int:
         """The depth of the innermost loop of the stored position."""
         return len(self._target) - 1
@@ -157,8 +164,9 @@ class Cursor:
         self._listener.restore_moment(position.at_entry, repeats_pass=False)
         return True
 
-    def leave(self) -> None:
+    def leave(self, is_exhausted: bool) -> None:
         """Close the innermost open loop."""
+        self.positions[0].num_early_exits += not is_exhausted
         self.positions.pop()
 
     def seek(self, items: Iterator[Any]) -> Iterator[Any]:

@@ -17,26 +17,32 @@ from dataclasses import replace
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from outlast.config.context import remedies
 from outlast.config.context.launch_context import launch_context
 from outlast.core.checkpoint.serialization import flatten
-from outlast.core.checkpoint.state_dict import StoredState
+from outlast.core.checkpoint.state_dict import StoredState, fast_digest
 from outlast.core.engine.engine import Engine
+from outlast.core.parallel import Ranks
 from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.job_description import DATA
 from outlast.errors import UserError
+from outlast.programs.effects.muted_output import MutedOutput
 from outlast.programs.job_setup import check_code, has_checkpoint
 from outlast.programs.loops.position import LoopExit, Place
 from outlast.programs.state.stateful_objects import StatefulObjects
-from outlast.programs.state.tensor_inventory import submodules
+from outlast.programs.state.tensor_inventory import buffers, submodules
 
 
 class LastExit:
     """Keeps the first `LoopExit` since the script's last update.
 
     Args:
+        objects: The script's objects.
         count_updates: Returns how many updates this process has made.
     """
 
-    def __init__(self, count_updates: Callable[[], int]) -> None:
+    def __init__(self, objects: StatefulObjects, count_updates: Callable[[], int]) -> None:
+        self._objects = objects
         self._count_updates = count_updates
         self._exit: LoopExit | None = None
         self._recorded_at = self._left_early_at = -1
@@ -60,11 +66,11 @@ class LastExit:
         """Note that the script leaves a loop which hasn't run out."""
         self._left_early_at = self._count_updates()
 
-    def record(self, place: Place, test: str | None, objects: StatefulObjects) -> None:
+    def record(self, place: Place, test: str | None) -> None:
         """Record an exit that the script is about to take. The newest moment of its place has the present values."""
         self._recorded_at = self._count_updates()
+        objects = self._objects
         scheduled = {key: each for key, each in objects.named.items() if isinstance(each, Optimizer | LRScheduler)}
-        # These refer to the tensors of the last checkpoint, which only an update would change until then.
         schedules = {key: flatten(each.state_dict(), key, {}, objects.references) for key, each in scheduled.items()}
         self._exit = LoopExit(
             **vars(replace(place, loops=[*map(copy.copy, place.loops)])),
@@ -72,8 +78,18 @@ class LastExit:
             moment=max(place.rngs_at_moments),
             schedules=json.dumps(schedules),
             in_eval_mode=[name for name, module in submodules(objects.named_modules).items() if not module.training],
+            weights=self._hash_weights() if test else "",
             follows_early_exit=self._left_early_at == self._recorded_at,
         )
+
+    def check_weights(self) -> None:
+        """Drop the exit if the script has changed its weights since, as by loading the best ones. Those aren't kept."""
+        if self.exit and self.exit.weights not in ("", self._hash_weights()):
+            self._exit = None
+
+    def _hash_weights(self) -> str:
+        objects = self._objects
+        return fast_digest(objects.parameters() | buffers(objects.tree.buffer_owners())[0], Ranks())
 
 
 def rewound_to(exit: LoopExit, stored: StoredState) -> StoredState:
@@ -90,24 +106,51 @@ class Extension:
         engine: The training's engine, which has loaded the last checkpoint.
         exit: That checkpoint's exit.
         reopen: Makes the engine's run open-ended again.
-
-    Attributes:
-        repeats_end: Whether the script has taken the same exit again, and so runs code that has already run.
     """
 
     def __init__(self, engine: Engine, exit: LoopExit, reopen: Callable[[], None]) -> None:
         self._engine = engine
         self._reopen = reopen
         self.exit = exit
-        self.repeats_end = False
+        self._has_left_again = self._repeats_end = False
+        self._is_routine = exit.loops[0].num_early_exits > int(exit.follows_early_exit)
+        """Whether the script has left earlier epochs early too, so that this has nothing to do with its length."""
+        self.muted_output = MutedOutput()
+
+    def on_exit(self, is_inner: bool) -> None:
+        """Note that the script takes an exit again. The rest of the outermost pass has run before, so it is muted."""
+        self._has_left_again |= is_inner
+        if not self._repeats_end:
+            self._repeats_end = True
+            self.muted_output.begin()
+
+    def on_pass_end(self) -> None:
+        """Note that the outermost pass has ended without an update, and undo what a repeated part of it has written."""
+        if self._repeats_end:
+            self._repeats_end = False
+            self.muted_output.discard()
+            if files := self._engine.launcher.files:
+                files.arrive_again(self._engine.ranks)
 
     def begin(self) -> None:
         """Mark the run as unfinished, because the script has made another update.
 
         Raises:
-            UserError: One of the script's later trainings has begun, and may depend on this one's weights.
+            UserError: One of the script's later trainings has begun, and may depend on this one's weights. Or a longer
+                run wouldn't have left its last epoch early.
         """
         engine = self._engine
+        self.muted_output.discard()
+        has_left_early = self._has_left_again or self.exit.follows_early_exit
+        if (
+            engine.ranks.any(has_left_early and not self._is_routine)
+            and DATA not in engine.config.checkpoint.allow_change
+        ):
+            raise UserError(
+                f"the finished run in {engine.run_dir} has left its last epoch early, and can't continue inside it, so "
+                "it wouldn't become the run of the new length: start a new run in another directory or store; to "
+                f"continue with the next epoch: {remedies.allow_change([*engine.config.checkpoint.allow_change, DATA])}"
+            )
         if has_later_training(engine):
             raise UserError(
                 f"the script would train beyond step {engine.step} in the finished run in {engine.run_dir}, but its "
@@ -119,8 +162,6 @@ class Extension:
             checkpoint_files.unmark_done(engine.run_dir)
         engine.checkpoints.emit_event("reopen", engine.step)
         engine.log(f"extending the run, which had finished at step {engine.step}")
-        if self.exit.follows_early_exit:
-            engine.log("notice: the run had left its inner loop early, and continues after that loop, not inside it")
 
 
 def has_later_training(engine: Engine) -> bool:

@@ -11,7 +11,8 @@ microbatches. A checkpoint then waits for the end of that pass, which a restarte
 import itertools
 import math
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -96,6 +97,14 @@ class Moments:
         """Whether the moments so far have taken so little time that any pass may have them."""
         return self._recording_s < _AFFORDABLE_S + _AFFORDABLE_SHARE * (time.monotonic() - self._began_at)
 
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        """Context manager whose time counts for `are_affordable`, once even if it is nested."""
+        before_s = self._recording_s
+        started_at = time.monotonic()
+        yield
+        self._recording_s = before_s + time.monotonic() - started_at
+
     @property
     def has_long_steps(self) -> bool:
         """Whether an outer loop's passes lack moments because a checkpoint can wait for their ends."""
@@ -127,13 +136,11 @@ class Moments:
 
     def record(self, kept: Collection[int]) -> int:
         """Record a moment, and return its number. Forget all earlier ones but some."""
-        started_at = time.monotonic()
         number = next(self._numbers)
         self.rngs = {each: self.rngs[each] for each in kept} | {number: read_rngs()}
         if number != _BEFORE_TRAINING:
             self._tracker.begin_epoch(number, kept)
             self._tracker.program.frames.release_values()
-        self._recording_s += time.monotonic() - started_at
         return number
 
     def restore(self, number: int) -> None:

@@ -46,6 +46,7 @@ class LoopExit(Place):
         moment: The number of the moment that has the script's values there.
         schedules: JSON with the encoded states of the optimizers and the schedulers there, by their keys.
         in_eval_mode: The modules that were in eval mode.
+        weights: A hash of the weights and buffers there, if other code may run before the next checkpoint.
         follows_early_exit: Whether the script had left an inner loop early, at a place that couldn't be recorded.
     """
 
@@ -53,6 +54,7 @@ class LoopExit(Place):
     moment: int
     schedules: str
     in_eval_mode: Sequence[str]
+    weights: str
     follows_early_exit: bool
 
 

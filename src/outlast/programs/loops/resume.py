@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from outlast.config.context import remedies
+from outlast.core.checkpoint.state_dict import StoredState
 from outlast.core.run_dir.job_description import JOB
 from outlast.core.run_dir.run_identity import CODE, STEPS, describe_changes
 from outlast.errors import UserError
@@ -47,30 +48,32 @@ class ScriptResume:
         allowed = engine.config.checkpoint.allow_change
         new_permissions = {*allowed}.difference(self._stored.facts.get(JOB, {}).get("allow_change", ()))
         self.is_changed = bool(self._changes or new_permissions)
+        self._asks_for_steps = STEPS in new_permissions and CODE not in allowed
         self.stored_ranks: int = self._stored.facts["ranks"]
 
         self.place: Place = loaded
         self.extension: Extension | None = None
         if loaded.ending and (self._changes or STEPS in allowed):
-            self._try_extension(session, is_required=STEPS in new_permissions and CODE not in allowed)
+            self._try_extension(session)
         if not self.extension:
             self.check_code()
         if self.stored_ranks != engine.ranks.size:
             self.place = with_own_random_numbers(self.place, engine, rngs_at_entry)
 
-    def _try_extension(self, session: Session, is_required: bool) -> None:
+    def _try_extension(self, session: Session) -> None:
         engine = self._engine
         exit = self.loaded.exit
         if engine.ranks.first(has_finished_in_launch(engine)):  # the script has just had its say
             return
-        if not engine.ranks.any(exit is None):
-            assert exit
+        # The way back has collectives, so the ranks must take the same one.
+        ways = engine.ranks.all(exit and [exit.test, len(exit.loops)])
+        if exit and all(way == ways[0] for way in ways):
             self.place = exit
             self.extension = Extension(engine, exit, session.reopen)
-        elif is_required and not has_later_training(engine):
+        elif self._asks_for_steps and not has_later_training(engine):
             raise UserError(
-                f"the run in {engine.run_dir} is finished, and can't be extended, because its checkpoint doesn't have "
-                "the place at which the script decided to end: start a new run from its weights in another directory "
+                f"the run in {engine.run_dir} is finished, and can't be extended, because its checkpoint lacks the "
+                "state in which the script decided to end: start a new run from its weights in another directory "
                 f"or store; to run only the code after training again: {remedies.allow_change([CODE])}"
             )
 
@@ -107,8 +110,11 @@ class ScriptResume:
         if self.loaded.ending and not self.extension:
             return first, stored
         self._settings = SettingChanges(self._state.objects, stored, settings, self.is_changed and has_same_weights)
-        if self.is_changed:
-            self._settings.follow_schedules()
+        self._settings.follow_schedules(self._stored_at_place(), may_have_other_functions=self.is_changed)
+        report = self._state.tracker.report
+        report(self._settings.new_buffers, "the script sets another value for the buffer {}")
+        if has_same_weights:
+            report(sorted(self._settings.random_buffers), "notice: the checkpoint replaces the new initial value of {}")
         is_new_start = has_other_ranks or (self.is_changed and first.hides_files)
         return start if is_new_start else first, self._settings.settings
 
@@ -118,9 +124,12 @@ class ScriptResume:
         names = [name for name in names_with_other_start(tracker.program, first) if name in recorded]
         tracker.report(names, "notice: training has changed {}, so the script's new initial value has no effect")
 
+    def _stored_at_place(self) -> StoredState:
+        return rewound_to(self.extension.exit, self._stored) if self.extension else self._stored
+
     def load_objects(self) -> None:
         """Load the objects as they were at `place`, with the script's new settings."""
-        stored = rewound_to(self.extension.exit, self._stored) if self.extension else self._stored
+        stored = self._stored_at_place()
         self._state.load_objects(self._settings.applied_to(stored) if self._settings else stored)
         if self._settings:
             self._settings.after_load()
@@ -129,8 +138,28 @@ class ScriptResume:
         """Give the script the values that it had at `place`."""
         self._state.tracker.restore(self.extension.exit.moment if self.extension else None)
 
+    def begin_extension(self) -> None:
+        """Make the finished run longer, because the script has made another update; see `Extension.begin`."""
+        assert self.extension
+        extension, self.extension = self.extension, None
+        extension.begin()
+
     def give_up_extension(self) -> None:
-        """Return to the run's end, because the script has left its loops without another update."""
+        """Return to the run's end, because the script has left its loops without another update.
+
+        Raises:
+            UserError: The user has changed something, but hasn't asked to keep that run's weights.
+        """
+        engine = self._engine
+        assert self.extension
+        self.extension.on_pass_end()
+        if self._asks_for_steps and not has_later_training(engine):
+            raise UserError(
+                f"--allow-change {STEPS} is given, but the script makes no step after step {engine.step}, with which "
+                f"the run in {engine.run_dir} has finished: give it a greater length, or use another directory or "
+                f"store; to run only the code after training again: {remedies.allow_change([CODE])}"
+            )
+        self.check_code()
         self.extension = self._settings = None
         self.place = self.loaded
         self.load_objects()

@@ -58,13 +58,12 @@ class LoopRuntime:
         if self.training:
             depth = len(self.training.cursor.positions)
             is_next = threading.get_ident() == self._thread and self._nest[depth : depth + 1] == (site,)
-            is_innermost = depth + 1 == len(self._nest)
             self.training.has_inner_exit_test |= is_next and has_exit_test
-            return TrainingLoop(self, self.training, is_innermost) if is_next else PlainLoop()
+            return TrainingLoop(self, self.training) if is_next else PlainLoop()
         nest = next((nest for nest in self._nests if nest[0] == site), None)
         if nest is None or (launch_context.has_begun and not launch_context.is_between_trainings):
             return PlainLoop()
-        return OutermostLoop(self, self._begin_training(nest), is_innermost=len(nest) == 1)
+        return OutermostLoop(self, self._begin_training(nest))
 
     @contextmanager
     def interrupting(self) -> Iterator[None]:
@@ -164,11 +163,10 @@ def _interrupting[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[
 class TrainingLoop(PlainLoop):
     """The handle of a loop that is the next of the training's nest."""
 
-    def __init__(self, runtime: LoopRuntime, training: ScriptTraining, is_innermost: bool) -> None:
+    def __init__(self, runtime: LoopRuntime, training: ScriptTraining) -> None:
         self.runtime = runtime
         self._training = training
         self._cursor = training.cursor
-        self._is_innermost = is_innermost
         self._is_open = False
         self._items: Iterator[Any] | None = None
 
@@ -191,7 +189,7 @@ class TrainingLoop(PlainLoop):
             if not self.is_exhausted:
                 self._training.last_exit.note_early_exit()
             self._items = None
-            self._cursor.leave()
+            self._cursor.leave(self.is_exhausted)
 
     @_interrupting
     def iterate(self, iterable: Iterable[Any]) -> Self:
@@ -206,7 +204,7 @@ class TrainingLoop(PlainLoop):
         assert self._items is not None
         self._request()
         item = next(self._items)
-        self._training.note_item(item, self._is_innermost)
+        self._training.note_item(item)
         return item
 
     def is_repeating_pass(self) -> bool:

@@ -111,7 +111,7 @@ class ScriptTraining:
         scalers = [each for each in objects.others if isinstance(each, GradScaler)]
         self.recorder = StepRecorder(objects)
         self._observer = StepObserver(scalers, self.recorder)
-        self.last_exit = LastExit(lambda: self._observer.num_updates)
+        self.last_exit = LastExit(objects, lambda: self._observer.num_updates)
         self._reporter = StepReporter(engine.events)
         self._structure.log = engine.log
         program = self._tracker.program
@@ -176,7 +176,13 @@ class ScriptTraining:
             return
         if resume.is_changed:
             self._batch_changes = BatchChanges(
-                self._engine, self.cursor, self._tracker.program, self._loaders, self._iterators, resume.stored_ranks
+                self._engine,
+                self.cursor,
+                self._tracker,
+                self._loaders,
+                self._iterators,
+                resume.stored_ranks,
+                is_extension=bool(resume.extension),
             )
         if not self._has_other_batches:
             self._verifier.on_load(resume.loaded.checkpoint_id)
@@ -229,13 +235,13 @@ class ScriptTraining:
             items = renumbered(items, self.cursor.positions[-1])
         return self.cursor.seek(items)
 
-    def note_item(self, item: Any, is_innermost: bool) -> None:
+    def note_item(self, item: Any) -> None:
         """Note the item that the innermost open loop has got."""
         position = self.cursor.positions[-1]
         if not position.num_passes and self.cursor.is_resumable:
             position.batch_size = batch_size_of(item)
         self.cursor.note_item(item)
-        if is_innermost:
+        if self.cursor.is_innermost:
             self.recorder.note_item(item)
 
     def _on_batch(self, batch: Any) -> None:
@@ -282,7 +288,8 @@ class ScriptTraining:
     def record_moment(self) -> int:
         """Record the script's values and RNGs, and return a number for them."""
         self._iterators.await_prefetching()
-        return self._moments.record(kept=[*self.cursor.moments, *self.last_exit.moments])
+        with self._moments.timed():
+            return self._moments.record(kept=[*self.cursor.moments, *self.last_exit.moments])
 
     def restore_moment(self, number: int, repeats_pass: bool) -> None:
         """Restore a moment. The start of a pass has run before, with other weights, so its files stay as they are."""
@@ -291,7 +298,8 @@ class ScriptTraining:
         if repeats_pass and len(self.cursor.positions) == 1:
             self._state.load_weights()
         if self._batch_changes and not repeats_pass and len(self.cursor.positions) > 1:
-            # The start of the pass has just run with the new settings, whose results the stored values would undo.
+            # The header must see what the start of the pass has made of the new settings, now and at a later resume.
+            self._batch_changes.on_entry(number)
             write_rngs(self._moments.rngs[number])
             self.cursor.positions[-1].at_entry = self.record_moment()
             return
@@ -317,8 +325,8 @@ class ScriptTraining:
         with self._restoring():
             self._iterators.finish_replay(self._loaders.finish_replay, resume.restore_values)
             self._muted_output.discard()
-            if not self.ending:
-                self._restore_files()
+            if (files := self._engine.launcher.files) and not self.ending:
+                files.arrive_again(self._engine.ranks)
             resume.load_objects()
             resume.restore_values()
         self._iterators.assign_made()
@@ -331,10 +339,6 @@ class ScriptTraining:
         self._reporter.restart_clock()
         write_rngs(resume.place.rngs)
         self._begin_step()
-
-    def _restore_files(self) -> None:
-        if files := self._engine.launcher.files:
-            files.arrive_again(self._engine.ranks)
 
     def _begin_check(self, resume: ScriptResume) -> None:
         verifier = self._verifier
@@ -358,24 +362,17 @@ class ScriptTraining:
             test: The key of the exit test that is true, or None if the outermost loop has run out.
         """
         cursor = self.cursor
-        if self._extension and not self._observer.optimizers and not cursor.is_returning:
-            self._repeat_end(self._extension)
-        elif cursor.is_resumable and not (self.last_exit.exit or cursor.is_returning or self.steps_after_stop):
-            place = self._place(records_moment=True)
-            if not self._tracker.lost.problems:  # a longer run would need those values
-                self.last_exit.record(place, test, self._objects)
-
-    def _repeat_end(self, extension: Extension) -> None:
-        """Hide the rest of the outermost pass, which the finished run has made too."""
-        if not extension.repeats_end:
-            extension.repeats_end = True
-            self._muted_output.begin()
-
-    def _end_repetition(self) -> None:
-        if self._extension and self._extension.repeats_end:
-            self._extension.repeats_end = False
-            self._muted_output.discard()
-            self._restore_files()
+        if cursor.is_returning or self.steps_after_stop:
+            return
+        if self._extension and not self._observer.optimizers:
+            self._extension.on_exit(is_inner=len(cursor.positions) > 1)
+        elif cursor.is_resumable:
+            with self._moments.timed():
+                self.last_exit.check_weights()
+                if not self.last_exit.exit:
+                    place = self._place(records_moment=True)
+                    if not self._tracker.lost.problems:  # a longer run would need those values
+                        self.last_exit.record(place, test)
 
     # Steps -----------------------------------------------------------------------------------------
 
@@ -390,8 +387,8 @@ class ScriptTraining:
             self.steps_after_stop.on_request(has_updated=bool(self._observer.optimizers))
             self._observer.clear()
         if not self._observer.optimizers:
-            if len(self.cursor.positions) == 1:
-                self._end_repetition()
+            if self._extension and len(self.cursor.positions) == 1:
+                self._extension.on_pass_end()
             if self.cursor.positions[-1].num_passes:
                 self._moments.on_pass_end(depth=len(self.cursor.positions) - 1)
             if self.cursor.is_resumable:
@@ -464,9 +461,7 @@ class ScriptTraining:
         engine = self._engine
         observer = self._observer
         if self._resume and self._resume.extension:
-            self._muted_output.discard()
-            self._resume.extension.begin()
-            self._resume.extension = None
+            self._resume.begin_extension()
             self._verifier.report_start()
         if self.recorder.is_recording:
             record = self.recorder.end()
@@ -509,6 +504,7 @@ class ScriptTraining:
     def _position(self) -> Position:
         """Return the position for a checkpoint of the last step."""
         self._reporter.flush()
+        self.last_exit.check_weights()
         return Position(
             **vars(self._place()),
             checkpoint_id=self._verifier.on_checkpoint(),
@@ -558,22 +554,17 @@ class ScriptTraining:
         write_rngs(rngs)
 
     def _stay_finished(self, resume: ScriptResume, ending: str) -> None:
-        """Return to the end of a finished run, which the script hasn't made longer.
-
-        Raises:
-            UserError: The user has changed something, but hasn't asked to keep that run's weights.
-        """
-        self._end_repetition()
+        """Return to the end of a finished run, which the script hasn't made longer."""
         self.recorder.close()
-        resume.check_code()
-        self.ending = ending
         resume.give_up_extension()
+        self.ending = ending
         self._tracker.program.frames.release_values()
         write_rngs(resume.loaded.rngs)
 
     def close(self, error: BaseException | None) -> None:
         """Remove the hooks, and log the outcome of a training that an error has ended, or that is finished."""
-        for stack in (self._until_next_loop, self._muted_output):  # they are open only if the way back has failed
+        stacks = [self._until_next_loop, self._muted_output]  # they are open only if the way back has failed
+        for stack in [*stacks, self._extension.muted_output] if self._extension else stacks:
             stack.__exit__(type(error) if error else None, error, None)
         if error is None or isinstance(error, Ended):  # a GPU may be unusable after any other
             self._reporter.flush()

@@ -1,6 +1,7 @@
 """An allowed change takes effect in a script with its own loops, as in a plain script that makes it at that step."""
 
 from pathlib import Path
+from textwrap import indent
 
 import pytest
 from own_loops.forks import KILLED, Script
@@ -94,6 +95,23 @@ def test_a_rate_in_a_tensor_changes_too(tmp_path: Path) -> None:
     script = killed(tmp_path, text)
     script.edit(text.replace("0.01", "0.005"))
     expected = plain_result(tmp_path, text.replace("pass  # CHANGE", f"if step == 8: {HALVED}"))
+    assert script.run(8, **allowing("computation")).result == expected
+
+
+def test_a_number_that_the_epoch_derives_from_a_setting_changes_at_once(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+alpha = 0.5
+for epoch in range(2):
+    weight, total = alpha * (epoch + 1), 0
+    for x in loader:
+        pass  # CHANGE
+        total += 1
+        update(x * weight + total)
+finish(model)
+"""
+    script = killed(tmp_path, text)
+    script.edit(text.replace("0.5", "2.0"))
+    expected = plain_result(tmp_path, text.replace("pass  # CHANGE", "if step == 8: weight = 4.0"))
     assert script.run(8, **allowing("computation")).result == expected
 
 
@@ -208,7 +226,8 @@ def with_length(loops: str, length: int) -> str:
 def test_a_finished_run_is_extended_to_the_plain_result(tmp_path: Path, loops: str) -> None:
     script = Script(tmp_path, with_length(loops, 26))
     assert script.run(8).result == script.expected
-    unchanged = script.run(8, **allowing("steps"))
+    assert "makes no step after" in script.run(8, **allowing("steps")).output
+    unchanged = script.run(8, **allowing("steps", "code"))
     assert unchanged.result == script.expected and "extending" not in unchanged.output
 
     script.edit(with_length(loops, 45))
@@ -221,14 +240,54 @@ def test_a_finished_run_is_extended_to_the_plain_result(tmp_path: Path, loops: s
         assert outcome.result == expected and "warning" not in outcome.output, outcome.output
 
 
-def test_a_run_that_has_ended_in_another_way_isnt_passed_off_as_longer(tmp_path: Path) -> None:
-    text = f"{SETUP}\nfor x in itertools.cycle(loader):\n    update(x)\n    if step < 5:\n        continue\n    break\n"
-    script = Script(tmp_path, text + "finish(model)")
+@pytest.mark.parametrize(
+    ("ending", "message"),
+    [
+        ("if step < 9:\n            continue\n        break", "has left its last epoch early"),
+        ("is_last = step >= 9\n        if is_last:\n            break", "has left its last epoch early"),
+        ("if step >= 9:\n            nn.init.zeros_(model[0].weight)\n            return", "can't be extended"),
+    ],
+    ids=["no test", "flag", "other weights"],
+)
+def test_a_run_that_cant_continue_exactly_isnt_passed_off_as_longer(tmp_path: Path, ending: str, message: str) -> None:
+    loops = f"while step < 9:\n    for x in loader:\n        update(x)\n        {ending}\n"
+    text = f"{SETUP}\ndef train():\n{indent(loops, '    ')}train()\nfinish(model)"
+    script = Script(tmp_path, text)
     assert script.run(8).code == EXIT_OK
-    script.edit(text.replace("< 5", "< 9") + "finish(model)")
+    script.edit(text.replace(" 9", " 15"))
     outcome = script.run(8, **allowing("steps"))
-    assert outcome.code == EXIT_REFUSED and "can't be extended" in outcome.output
+    assert outcome.code == EXIT_REFUSED and message in outcome.output, outcome.output
     assert script.run(8, **allowing("code")).result == script.expected
+
+
+def test_an_extension_keeps_a_rate_that_the_script_has_lowered_after_a_warm_up(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+warm_up = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: min(1, (n + 1) / 3))
+for epoch in range(2):
+    for x in loader:
+        update(x)
+        if step < 3:
+            warm_up.step()
+    optimizer.param_groups[0]["lr"] /= 10
+finish(model)
+"""
+    script = Script(tmp_path, text)
+    assert script.run(8).code == EXIT_OK
+    script.edit(longer := text.replace("range(2)", "range(3)"))
+    assert script.run(8, **allowing("steps")).result == plain_result(tmp_path, longer)
+
+
+def test_more_epochs_of_an_unfinished_task_repeat_none(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+for task in range(2):
+    for epoch in range(2):
+        for x in loader:
+            update(x)
+finish(model)
+"""
+    script = killed(tmp_path, text)
+    script.edit(longer := text.replace("epoch in range(2)", "epoch in range(3)"))
+    assert script.run(8, **allowing("steps")).result == plain_result(tmp_path, longer)
 
 
 # Batches -------------------------------------------------------------------------------------------
@@ -283,3 +342,17 @@ finish(model)
     script = killed(tmp_path, text)
     script.edit(text.replace("4), 2,", "4), 8,"))
     assert script.run(8, **allowing("data")).result == script.expected
+
+
+def test_looking_for_the_batch_size_reads_no_sample(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+import collections
+class Augmented(collections.UserDict):
+    def __getitem__(self, index): return self.data[index] + torch.randn(4)
+for name, samples in [("train", Augmented(enumerate(torch.ones(8, 4))))] * 2:
+    for x in DataLoader(samples, 4):
+        update(x)
+finish(model)
+"""
+    script = Script(tmp_path, text)
+    assert script.run(8).result == script.expected

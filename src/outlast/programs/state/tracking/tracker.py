@@ -491,6 +491,12 @@ class StateTracker:
         changes = [change for change in program.changes() if change.name in restored and change.key != "training"]
         return [c.name for c in changes if program.library_owner(c) or program.is_library_internal(c)]
 
+    def changed_since(self, epoch: int) -> set[str]:
+        """Return the names whose loaded values differ from those with which an epoch of that state began."""
+        state = self.loaded or TrackedState()
+        at_start = {(record.name, record.text) for record in state.epoch_starts.get(str(epoch), ())}
+        return {name for name, _ in at_start ^ {(record.name, record.text) for record in state.records}}
+
     def forget(self, roots: Collection[str]) -> None:
         """Drop the loaded values under some roots, which then start afresh."""
         if state := self.loaded:
