@@ -51,8 +51,11 @@ run: |
   outlast launch train.py --checkpoint.store "$STORE" --with-others \
     --preemption-notice "$PROVIDER" ${ALERT_URL:+--alerts.to '$ALERT_URL'} $OPTIONS -- $ARGS &
   launcher=$!
-  trap 'kill $launcher' TERM INT
+  trap 'cancelled=1; kill $launcher' TERM INT
   while kill -0 $launcher 2>/dev/null; do wait $launcher || true; done # a trapped signal interrupts the wait
   wait $launcher && code=0 || code=$?
+  # After a notice, 3 means that an upload was unfinished. Wait for the machine's end, which SkyPilot recovers from
+  # without counting it. Listing 3 above would restart a launch that can never write a checkpoint without limit.
+  if [[ $code == 3 && -z ${cancelled:-} ]]; then sleep 180; fi
   # SkyPilot restarts after every other code, so the job counts as succeeded after `outlast stop`.
   exit $((code == 6 ? 0 : code))

@@ -14,13 +14,17 @@
 #SBATCH --open-mode=append
 
 # If an argument of the script differs at every launch, as one with the job's id does, pass --allow-change NAME.
-outlast launch "$@" &
-launcher=$!
-trap 'cancelled=1; kill $launcher' TERM # after a preemption, Slurm requeues the task itself
-trap 'timed_out=1; kill $launcher' USR1
-while kill -0 $launcher 2>/dev/null; do wait $launcher; done # a trapped signal interrupts the wait
-wait $launcher
-code=$?
+for _ in {1..10}; do
+    outlast launch "$@" &
+    launcher=$!
+    trap 'cancelled=1; kill $launcher' TERM # after a preemption, Slurm requeues the task itself
+    trap 'timed_out=1; kill $launcher' USR1
+    while kill -0 $launcher 2>/dev/null; do wait $launcher; done # a trapped signal interrupts the wait
+    wait $launcher
+    code=$?
+    # After 3, this disk has a step or a result that the store lacks, so launch again here while there is time.
+    [[ $code == 3 && -z $cancelled$timed_out ]] || break
+done
 
 case $code in
 0 | 2 | 6) requeue= ;;   # finished, rejected, or stopped by `outlast stop`

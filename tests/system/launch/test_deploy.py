@@ -26,7 +26,7 @@ from paths import ROOT
 from runs import Shell, eventually
 
 from outlast import __version__, errors
-from outlast.errors import EXIT_FAILED, EXIT_HALTED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.errors import EXIT_FAILED, EXIT_HALTED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
 from outlast.trainer.config import Checkpoint
 
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
@@ -63,6 +63,8 @@ kill -$SIGNAL $PPID
 for _ in {1..6000}; do sleep 0.01; done
 """
 """Stands in for the launcher, and sends Slurm's signal to the batch script."""
+SLEEP = '#!/bin/sh\ncase $1 in 0.*) exec /bin/sleep "$1" ;; *) echo "sleep $1" ;; esac\n'
+"""Stands in for a long wait."""
 FINAL_CODES = {EXIT_OK, EXIT_REFUSED, EXIT_HALTED}
 
 
@@ -79,7 +81,7 @@ def run_script(
 ) -> subprocess.CompletedProcess[str]:
     """Run a scheduler's script with stand-ins for the launcher and for `scontrol`."""
     commands = home / "outlast-env/bin"
-    write_commands(commands, outlast=launcher, scontrol='#!/bin/sh\necho "$@"\n', activate="")
+    write_commands(commands, outlast=launcher, scontrol='#!/bin/sh\necho "$@"\n', activate="", sleep=SLEEP)
     env = {"PATH": f"{commands}:{os.defpath}", "HOME": str(home)} | {key: str(each) for key, each in variables.items()}
     return subprocess.run([shell, "-c", script], env=env, capture_output=True, text=True, timeout=60)
 
@@ -96,6 +98,12 @@ def test_slurm_requeues_an_unfinished_task_at_its_time_limit(script: str, sent: 
             requeued.add(code)
     stopped_by_peers = {EXIT_STOPPED} if script == "deploy" else set()  # only a group that spans hosts can be
     assert requeued == {"": stopped_by_peers, "USR1": {*EXIT_CODES} - FINAL_CODES, "TERM": set()}[sent]
+
+
+@pytest.mark.parametrize(("code", "num_launches"), [(EXIT_UNSAVED, 10), (EXIT_FAILED, 1)])
+def test_slurm_launches_again_if_something_is_unsaved(code: int, num_launches: int, tmp_path: Path) -> None:
+    task = run_script(BATCH_SCRIPTS["deploy"], tmp_path, launcher=f"#!/bin/sh\necho launch; exit {code}\n")
+    assert (task.returncode, task.stdout) == (code, "launch\n" * num_launches)
 
 
 def test_slurm_requeues_a_job_that_is_no_array(tmp_path: Path) -> None:
@@ -203,7 +211,9 @@ def test_task_restarts_without_limit_only_after_a_clean_stop() -> None:
 @pytest.mark.parametrize("sent", ["", "TERM"])
 def test_task_passes_on_signals_and_every_exit_code_but_that_of_outlast_stop(sent: str, tmp_path: Path) -> None:
     for code in EXIT_CODES:
-        assert run_script(TASK["run"], tmp_path, CODE=code, SIGNAL=sent).returncode == (code != EXIT_HALTED) * code
+        task = run_script(TASK["run"], tmp_path, CODE=code, SIGNAL=sent)
+        assert task.returncode == (code != EXIT_HALTED) * code
+        assert ("sleep" in task.stdout) == (code == EXIT_UNSAVED and not sent)  # until the machine is gone
 
 
 # --- KubeRay ---------------------------------------------------------------------------------------
