@@ -53,6 +53,7 @@ class _Progress:
     def __init__(self, is_cancelled: Callable[[], bool]) -> None:
         self._moved_at = time.monotonic()
         self._is_cancelled = is_cancelled
+        self._is_paused = False
         self._error: TimeoutError | None = None
         self.extra_s = 0.0
         """Seconds that the current file may take in addition to `STALLED_S`."""
@@ -60,7 +61,7 @@ class _Progress:
     def check(self) -> TimeoutError | None:
         """Return a `TimeoutError` if the file operation has made no progress for `STALLED_S` seconds, else None."""
         limit_s = STALLED_S + self.extra_s
-        if time.monotonic() >= self._moved_at + limit_s:
+        if not self._is_paused and time.monotonic() >= self._moved_at + limit_s:
             self._error = TimeoutError(f"transfer stalled: no progress for {limit_s:.0f} s")
         return self._error
 
@@ -78,6 +79,16 @@ class _Progress:
     def note_progress(self) -> None:
         """Restart the time limit."""
         self._moved_at = time.monotonic()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Context manager for a caller's work between two files, which has its own limits, such as a large copy."""
+        self._is_paused = True
+        try:
+            yield
+        finally:
+            self.note_progress()
+            self._is_paused = False
 
 
 def _uses_driver[**P, T](method: Callable[Concatenate["RemoteFS", P], T]) -> Callable[Concatenate["RemoteFS", P], T]:
@@ -122,9 +133,9 @@ def _call_in_helper(
 
     @own_writes()
     def report_file(name: str) -> None:
-        progress.note_progress()
-        if on_done:
-            on_done(name)
+        with progress.paused():
+            if on_done:
+                on_done(name)
 
     return run_cancellable(partial(helper.call, request, poll, report_file), check, remote.address)
 
@@ -316,7 +327,8 @@ class RemoteFS:
             def mark_done(path: str) -> None:
                 name = path.removeprefix(f"{root}/")
                 del pending[name]
-                on_done(name)
+                with progress.paused():
+                    on_done(name)
 
             callback = progress.callback()
             for path in s3_transfer.transfer(fs, pending_paths(), is_upload, callback, part_bytes or CHUNK_BYTES):
@@ -335,6 +347,7 @@ class RemoteFS:
             source = f"{root}/{name}"
             destination = f"{root}/{to}"
             num_bytes = fs.size(source)
+            progress.extra_s = num_bytes / MIN_BYTES_PER_S  # no driver reports a copy's progress
             fs.cp_file(source, destination)
             while fs.size(destination) < num_bytes:  # adlfs only starts the copy, which needs its source
                 if error := progress.check():

@@ -277,6 +277,20 @@ def test_large_transfers_report_progress_in_small_steps(
     assert (tmp_path / "down").read_bytes() == data
 
 
+def test_the_work_after_a_file_is_no_stall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    watchdogs = list[remote_module._Progress]()
+    errors = list[TimeoutError | None]()
+    monkeypatch.setattr(remote_module, "_transfer_with_driver", lambda *args: watchdogs.append(args[-1]))
+
+    def take_long(_: str) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(remote_module, "STALLED_S", 0.0)
+            errors.append(watchdogs[0].check())
+
+    RemoteFS(str(tmp_path)).put_files({"stored": tmp_path / "up"}, take_long)
+    assert errors == [None]
+
+
 def test_a_stalled_transfer_is_cancelled_when_it_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     os.mkfifo(tmp_path / "slow")
     monkeypatch.setattr(remote_module, "STALLED_S", 0.05)
