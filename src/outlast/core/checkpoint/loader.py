@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from torch.distributed.checkpoint.api import CheckpointException
 
 from outlast.core.checkpoint.resume import ResumeRequest
+from outlast.core.checkpoint.skip_report import report_skip
 from outlast.core.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.core.checkpoint.writer import error_message
 from outlast.core.events import rollback_log, seconds_since
@@ -123,8 +124,7 @@ class CheckpointLoader:
         local = checkpoint_files.usable_checkpoints(self._run_dir) if self._ranks.rank == 0 else {}
         skipped = skipped_steps(local, allow_change)
         for step, lost in skipped.items():
-            self._log(f"skipping the incomplete checkpoint of step {step}, because {lost}")
-            self._emit_event("skip", step, why=lost)
+            report_skip(self._log, self._emit_event, step, "incomplete", lost)
         self._skipped = self._ranks.first([*skipped])
         self.damaged.update(self._skipped)
 
@@ -219,8 +219,7 @@ class CheckpointLoader:
             if not self._ranks.first(checkpoint_files.checkpoint_path(self._run_dir, step).exists()):
                 return self.newest()  # pruned since the directory was listed
             self.damaged.add(step)
-            self._log(f"skipping the damaged checkpoint of step {step}: {found}")
-            self._emit_event("skip", step, why=found)
+            report_skip(self._log, self._emit_event, step, "damaged", found)
         return None
 
     def newer_step(self, step: int) -> int:

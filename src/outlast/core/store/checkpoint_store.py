@@ -41,6 +41,7 @@ _SUMMARY_KEYS = (
     "retained",
     "losses",
     "gpu",
+    "ends",
     JOB,
     checkpoint_files.INTERIM,
     incomplete.LOST,

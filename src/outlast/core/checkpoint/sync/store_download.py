@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config import Settings
+from outlast.core.checkpoint.skip_report import Defect, report_skip
 from outlast.core.events import rollback_log, seconds_since
 from outlast.core.launcher import Launcher
 from outlast.core.lifecycle.commit_id import CommitId
@@ -179,7 +180,7 @@ class StoreDownloader:
             newest = next((step for step in newest_first if checkpoint_files.is_valid(self._run_dir, step)), 0)
         for step, problem in [*self._store.unreadable.items()]:
             if step > max([newest, *stored]):
-                self._report_damaged(step, problem)
+                self._report_skip(step, "damaged", problem)
         intact = {step: metadata for step, metadata in local.items() if step <= newest}
         candidates = sorted((step for step in newer_steps(stored, intact) if step >= newest), reverse=True)
         return self._with_files(candidates, stored, local_step=newest)
@@ -189,8 +190,7 @@ class StoreDownloader:
         skipped = skipped_steps({**stored, **local}, self._allow_change)
         self._store.damaged.update(skipped.keys() & stored.keys())  # so that they are replaced
         for step in sorted(skipped.keys() - local.keys()):
-            self._log(f"skipping the incomplete checkpoint of step {step}, because {skipped[step]}")
-            self._emit_event("skip", step, path=self._store.checkpoint_url(step), why=skipped[step])
+            self._report_skip(step, "incomplete", skipped[step])
         return skipped.keys()
 
     def _with_files(self, steps: list[int], stored: Mapping[int, Metadata], local_step: int) -> list[int]:
@@ -214,9 +214,7 @@ class StoreDownloader:
         if (newest - earlier) * files.step_duration_s(newest, bool(stored[newest].get("ends"))) > MAX_REPEATED_S:
             return steps
         for step, names in lacking.items():
-            why = f"its host didn't finish uploading {join_some(names)}"
-            self._log(f"skipping the checkpoint of step {step}, because {why}")
-            self._emit_event("skip", step, path=self._store.checkpoint_url(step), why=why)
+            self._report_skip(step, "lacks files", f"its host didn't finish uploading {join_some(names)}")
             self._store.damaged.add(step)  # so that it is replaced
         return steps[len(lacking) :]
 
@@ -247,11 +245,10 @@ class StoreDownloader:
                 )
                 self._log(f"downloaded the checkpoint of step {step} from {self._store.address}")
                 return
-            self._report_damaged(step, "; ".join(found))
+            self._report_skip(step, "damaged", "; ".join(found))
 
-    def _report_damaged(self, step: int, problem: str) -> None:
-        self._log(f"skipping the damaged checkpoint of step {step}: {problem}")
-        self._emit_event("skip", step, path=self._store.checkpoint_url(step), why=problem)
+    def _report_skip(self, step: int, defect: Defect, why: str) -> None:
+        report_skip(self._log, self._emit_event, step, defect, why, path=self._store.checkpoint_url(step))
 
 
 def newer_steps(source: Mapping[int, Metadata], target: Mapping[int, Metadata]) -> set[int]:
