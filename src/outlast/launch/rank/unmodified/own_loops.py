@@ -9,8 +9,9 @@ import traceback
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
+import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -95,7 +96,13 @@ class OwnLoops:
             self._start_again(LoopPlan(hides_rank=True))
 
     def _on_step(self, optimizer: Optimizer, *_: object) -> None:
-        if self._finder.is_paused or (self._runtime and self._runtime.training) or os.getpid() != self._pid:
+        if self._finder.is_paused or (self._runtime and self._runtime.training):
+            return
+        examine: Any = torch.compiler.disable(self._examine_step)  # tracing it would print warnings
+        examine(optimizer)
+
+    def _examine_step(self, optimizer: Optimizer) -> None:
+        if os.getpid() != self._pid:
             return
         if not self._is_forced and _is_in_trainer():
             return
