@@ -22,6 +22,7 @@ class OutputLocation:
         cwd: The directory in which the program starts.
         is_private: Whether nothing else uses that directory, so that every new file in it is the program's.
         overflow: A file in the launcher's memory, which takes the records of these files while the disk is full.
+        excluded: The absolute paths of `checkpoint.exclude`, also with their links resolved.
     """
 
     store: str
@@ -29,6 +30,10 @@ class OutputLocation:
     cwd: str
     is_private: bool = False
     overflow: str = ""
+    excluded: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "excluded", tuple(self.excluded))  # JSON gives a list, which can't be hashed
 
 
 @dataclass(frozen=True)

@@ -267,7 +267,7 @@ class Engine:
             has_files = files.on_start(self.config, self.ranks, self.step, self.step >= self.total_steps, is_cancelled)
         if outputs := self.launcher.outputs:
             outputs.note_start(self.config, self.ranks.rank, self.step)
-            self.ranks.wait_first(lambda: outputs.on_start(self.step, is_cancelled, has_files))
+            self.ranks.check_first(lambda: outputs.on_start(self.step, is_cancelled, has_files))
 
     # Steps -----------------------------------------------------------------------------------------
 
@@ -498,7 +498,7 @@ class Engine:
         if files := self.launcher.files:
             files.on_becoming_leader(self.ranks, self.step, is_cancelled)
         if outputs := self.launcher.outputs:
-            self.ranks.wait_first(
+            self.ranks.check_first(
                 lambda: outputs.on_becoming_leader(self.step, is_cancelled), patience=self.coordinator.busy
             )
 

@@ -195,14 +195,21 @@ class Ranks:
         def stopped() -> Exception | None:
             return StoppedError(f"stopped as asked while waiting for {why}") if stopping() else None
 
+        self.check_first(lambda: run_cancellable(call, stopped))
+
+    def check_first(
+        self, call: Callable[[], object], patience: Callable[[], AbstractContextManager[None]] = nullcontext
+    ) -> None:
+        """Run a slow call on rank 0, and raise its `UserError`, if any, on all ranks. See `wait_first`."""
+
         def run_call() -> list[Any]:
             try:
-                run_cancellable(call, stopped)
+                call()
             except UserError as e:
                 return [e.exit_code, str(e)]
             return [EXIT_OK, ""]
 
-        code, text = self.wait_first(run_call)
+        code, text = self.wait_first(run_call, patience=patience)
         if text:
             raise next((kind for kind in (StorageError, StoppedError) if kind.exit_code == code), UserError)(text)
 

@@ -3,7 +3,8 @@
 Every file that the program writes during or after training is in the store, or the store says why it isn't.
 
 1. A host's processes append `records` to its `journal`, and those add up to a `history`.
-2. `discovery` adds what other programs have written in the program's directories, given its `activity`.
+2. `discovery` adds what other programs have written in the program's directories, given its `activity`, and
+   what its `native_writes` have.
 3. `disk` reads the state of the files that the history names.
 4. `selection` is the pure function from the history and that state to the outputs, and to the reasons for the rest.
 5. The launcher copies the outputs with `transfer` and `log_transfer`, after their `redaction`. A rank

@@ -1,7 +1,7 @@
 """Records when a rank's native code or child processes may have written files, which Python's audit events don't show.
 
-Linux doesn't tell an unprivileged process who has written a file. So outside the program's own directories, `discovery`
-takes a file for the program's only if it has changed during such an `Activity`.
+Linux doesn't tell an unprivileged process which other one has written a file. So outside the program's own directories,
+`discovery` takes a file that `native_writes` hasn't found only if it has changed during such an `Activity`.
 """
 
 import functools
@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from outlast.config.context.launch_context import launch_context
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal
+from outlast.launch.outputs.native_writes import native_writes
 from outlast.launch.outputs.records import Activity
 from outlast.launch.outputs.restarts.observer import is_loader_worker
 from outlast.launch.outputs.selection import MAX_CREDENTIAL_BYTES
@@ -76,7 +77,13 @@ class ActivityWatcher:
     def on_training_start(self) -> None:
         """Note that the first step begins."""
         self._step_began_ns = time.time_ns()
+        if journal := Journal.of_this_rank():
+            native_writes.start(journal)
         self._written_bytes = _written_bytes()
+
+    def record_native_writes(self) -> None:
+        """Record the files that the current step has written so far."""
+        native_writes.record(self._bytes_until(_written_bytes()), is_step_end=False)
 
     def on_step_end(self) -> None:
         """Record what the step that has just ended may have written."""
@@ -85,16 +92,23 @@ class ActivityWatcher:
             if not (child.is_scripts and _is_running(pid)):
                 self._end_child(pid)
 
-        before = self._written_bytes
-        after = _written_bytes()
-        has_written_much = before is None or after is None or after - before > MAX_CREDENTIAL_BYTES
+        total_bytes = _written_bytes()
+        step_bytes = self._bytes_until(total_bytes)
+        native_writes.record(step_bytes, is_step_end=True)
+        has_written_much = step_bytes is None or step_bytes > MAX_CREDENTIAL_BYTES
         if has_written_much and not self._native:
             self._native = _begin(self._step_began_ns, min_bytes=MAX_CREDENTIAL_BYTES + 1)
         elif self._native and not has_written_much:
             _end(self._native, self._step_began_ns)
             self._native = None
         self._step_began_ns = time.time_ns()
-        self._written_bytes = after
+        self._written_bytes = total_bytes
+
+    def _bytes_until(self, total_bytes: int | None) -> int | None:
+        """Return how much the current step has written, given the process's total."""
+        if total_bytes is None or self._written_bytes is None:
+            return None
+        return total_bytes - self._written_bytes
 
     def _end_child(self, pid: int) -> None:
         child = self._children.pop(pid, None)

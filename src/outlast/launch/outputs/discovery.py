@@ -3,7 +3,8 @@
 The observed writes say where to look. A directory that the program has created, and that has a result, is searched
 with its subdirectories. The working directory, the other directories with a result and the other ones that the program
 has created are searched with only the subdirectories that have appeared after training. Anybody may put a file
-into a directory that the program hasn't created, so one from there counts only if `activity` can explain it.
+into a directory that the program hasn't created, so one from there counts only if `native_writes` or `activity`
+explains it.
 
 What is found goes into the journal, so that from then on it costs as much as a file that was seen to be written.
 """
@@ -95,8 +96,12 @@ class _Search:
         self._queue = deque(_places(journal, history))
         self._queued = {os.path.realpath(place.path) for place in self._queue}
         self._num_skipped = len(history.skipped)
+        caches = history.caches | history.excluded
+        self._native = {self._resolve(path) for path in history.native if not root_of(path, caches)}
+        self._unattributed = {self._resolve(path) for path in history.unattributed if not root_of(path, caches)}
 
         excluded = {journal.run_dir, journal.store, *history.excluded, *history.caches, *history.checkpoints} - {""}
+        excluded.update(journal.excluded)
         known = {*history.paths, *history.nearby, *(file.path for file in run_files(journal)), *excluded}
         known.update(path_string_of(journal, name) for name in (*history.downloaded_s, *history.log_transfers))
         self._known = {*map(self._resolve, known), *map(os.path.realpath, excluded)}
@@ -132,24 +137,26 @@ class _Search:
             if real_path in self._queued or self._enter(path, real_path, status, place):
                 return None
             is_explained = real_path in self._explained_dirs or real_path.startswith(f"{self._run_dir}/")
-            return self._skip(path) if is_changed and not (is_explained or _is_someone_elses(path)) else None
+            return self._skip(path, real_path) if is_changed and not (is_explained or _is_someone_elses(path)) else None
         if not (stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)):
             return None
         # Elsewhere, it may be the growing log of `tee` or of a monitor, for which no checkpoint should wait.
-        finding = Finding(path, "found" if place.is_new or place.depth is _Depth.ALL else "nearby", None)
+        is_found = place.is_new or place.depth is _Depth.ALL or real_path in self._native
+        finding = Finding(path, "found" if is_found else "nearby", None)
         if is_changed:  # `chmod` and `ln` change the `ctime` of an old file too
             is_written = place.is_new or launch.was_training(status.st_mtime_ns)
             # Not even the program's Python code is observed in a cache.
             is_own = finding.kind == "found" or root_of(path, self._history.caches)
             if is_written and (is_own or launch.was_active(status.st_mtime_ns, status.st_size)):
                 return finding
-            return self._skip(path)
+            return self._skip(path, real_path)
         is_prepared = place.has_prepared and status.st_ctime_ns >= self._history.launched_ns
         return finding if is_prepared and self._is_finished else None
 
     def _enter(self, path: str, real_path: str, status: os.stat_result, place: _Place) -> bool:
         """Queue a subdirectory if it is to be searched, and return whether it is."""
-        is_included = place.depth is _Depth.ALL or (place.depth is _Depth.APPEARED and self._has_appeared(path, status))
+        has_appeared = place.depth is _Depth.APPEARED and self._has_appeared(path, status)
+        is_included = place.depth is _Depth.ALL or has_appeared or real_path in self._native
         if not is_included or _is_someone_elses(path):
             return False
         self._queued.add(real_path)
@@ -166,7 +173,9 @@ class _Search:
         with os.scandir(directory) as entries:
             return all(entry.stat(follow_symlinks=False).st_ctime_ns >= trained_ns for entry in entries)
 
-    def _skip(self, path: str) -> Finding | None:
+    def _skip(self, path: str, real_path: str) -> Finding | None:
+        if real_path in self._unattributed and path not in self._history.suspects:
+            return Finding(path, "suspect", None)
         if path in self._history.skipped or self._num_skipped >= MAX_SKIPPED:
             return None
         self._num_skipped += 1
@@ -180,6 +189,7 @@ def _places(journal: Journal, history: History) -> list[_Place]:
     downloaded = (path_string_of(journal, name) for name in history.downloaded_s)
     checkpoints = history.checkpoints
     results = {*history.written_in_training, *changed, *downloaded, *checkpoints}
+    results |= (history.native | history.unattributed) - history.written
     result_dirs = {each for each in {*map(parent_of, results)} if not root_of(each, checkpoints)}
     shared = shared_dirs(journal)
     new_dirs = history.new_dirs - shared
@@ -198,7 +208,7 @@ def _places(journal: Journal, history: History) -> list[_Place]:
     roots = mirrored | caches
     places = dict[str, _Place]()
     for path in (*sorted(result_dirs), journal.cwd, *sorted(parents), *sorted(new_dirs)):
-        if path in public_dirs or root_of(path, checkpoints):
+        if path in public_dirs or root_of(path, checkpoints) or root_of(path, journal.excluded):
             continue
         root = root_of(path, roots)
         if root in mirrored:

@@ -40,10 +40,15 @@ def scan(journal: Journal, history: History) -> Disk:
     namer = Namer(journal)
     named = {*history.caches, *history.checkpoints, *history.launch.lost, *history.launch.deleted}
     disk = _read(journal, history, paths)
+
+    def existing(candidates: Collection[str]) -> list[str]:
+        return [namer.name_of(path) for path in candidates if os.path.lexists(path) and not namer.is_excluded(path)]
+
     return replace(
         disk,
         run_files=run_files(journal),
-        skipped=[namer.name_of(path) for path in history.skipped | history.nearby if os.path.lexists(path)],
+        skipped=existing(history.skipped | history.nearby),
+        suspects=existing([path for path in history.suspects - paths if not _is_private_path(path)]),
         names={path: namer.name_of(path) for path in named | {*disk.caches}},
     )
 
@@ -82,13 +87,14 @@ def tagged_caches(journal: Journal, directories: Collection[str]) -> set[str]:
 def _read(journal: Journal, history: History, paths: Collection[str]) -> Disk:
     """Return the state of some of the program's files."""
     namer = Namer(journal)
+    paths = [path for path in paths if not namer.is_excluded(path)]
     shared = shared_dirs(journal)
     parents = {*map(parent_of, paths)}
     directories = {above for directory in parents for above in upwards(directory)}
     # `mkdtemp` and a library's login make directories private that hold results too.
     exempt = {above for path in (*history.model_dirs, *history.excluded) for above in upwards(path)} | shared
     own_dirs = {each for each in directories - exempt if root_of(each, history.new_dirs) or each in history.named_dirs}
-    private_dirs = {*filter(_is_private_dir, own_dirs)}
+    private_dirs = {*filter(_is_private_path, own_dirs)}
     found = (_describe(path, namer.name_of(path), path in history.logs) for path in sorted(paths))
     files = [file._replace(is_private=True) if root_of(file.path, private_dirs) else file for file in found if file]
     files = [_with_target(file, namer) if file.is_link else file for file in files]
@@ -99,7 +105,7 @@ def _with_target(link: LocalFile, namer: Namer) -> LocalFile:
     return link._replace(target=namer.name_of(os.path.realpath(link.path)))
 
 
-def _is_private_dir(path: str) -> bool:
+def _is_private_path(path: str) -> bool:
     with suppress(OSError, ValueError):
         return _is_private(Path(path).stat())
     return False

@@ -15,6 +15,7 @@ from outlast.launch.outputs.records import (
     Abandoned,
     Activity,
     Arrived,
+    Behind,
     Capture,
     Checkpoint,
     Delete,
@@ -61,6 +62,7 @@ class CurrentLaunch:
     replaced: set[str] = field(default_factory=set)
     """The files that the program has written from their beginning, during or after training."""
     takeover: Takeover | None = None
+    is_behind: bool = False
     deleted: dict[str, Delete] = field(default_factory=dict)
     deleted_unique: set[str] = field(default_factory=set)
     """The subset of those paths that `tempfile` has chosen."""
@@ -160,6 +162,11 @@ class History:
     nearby: set[str] = field(default_factory=set)
     skipped: set[str] = field(default_factory=set)
     excluded: set[str] = field(default_factory=set)
+    native: set[str] = field(default_factory=set)
+    natively_renamed: set[str] = field(default_factory=set)
+    """A subset of those."""
+    unattributed: set[str] = field(default_factory=set)
+    suspects: set[str] = field(default_factory=set)
 
     owned: set[str] = field(default_factory=set)
     """The files that the program has created or replaced. The next six sets have the paths of each `Role`."""
@@ -251,6 +258,8 @@ class History:
                 self.captures[record.training, record.step] = record
             case Takeover():
                 self.launch.takeover = record
+            case Behind():
+                self.launch.is_behind = record.is_behind
             case Indexed():
                 self.indexed_s = record.time_s
             case Leader():
@@ -342,10 +351,19 @@ class History:
                 self.nearby.add(finding.path)
             case "skipped":
                 self.skipped.add(finding.path)
+            case "suspect":
+                self.suspects.add(finding.path)
             case "final":
                 self.launch.final[finding.path] = finding.version
             case "excluded":
                 self.excluded.add(finding.path)
+            case "native":
+                self.native.add(finding.path)
+            case "renamed":
+                self.native.add(finding.path)
+                self.natively_renamed.add(finding.path)
+            case "unattributed":
+                self.unattributed.add(finding.path)
 
     def _add_role(self, role: Role) -> None:
         match role.kind:

@@ -14,12 +14,14 @@ from outlast.config.context.rank_plan import OutputLocation
 from outlast.core.events import rollback_log
 from outlast.core.store.client.remote_fs import describe_error
 from outlast.core.store.client.retries import backoff, retry
+from outlast.errors import DataError, StorageError
 from outlast.launch.outputs.activity import activity_watcher
 from outlast.launch.outputs.copy_requests import mark_step_end, request_copy
 from outlast.launch.outputs.index import OutputIndex, describe_lost, withdraw
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal, note, note_training_start, set_point
-from outlast.launch.outputs.names import path_of
+from outlast.launch.outputs.names import is_excluded, path_of
 from outlast.launch.outputs.records import (
+    Behind,
     Capture,
     Leader,
     Sources,
@@ -35,6 +37,7 @@ from outlast.launch.outputs.saved_models import SavedModels
 from outlast.launch.outputs.selection import LocalFile
 from outlast.launch.outputs.takeover import take_over
 from outlast.launch.outputs.transfer import FileUploader
+from outlast.launch.outputs.verification import damaged_error
 from outlast.programs.records.script_arguments import describe_arguments
 from outlast.programs.records.script_sources import relative_source_hashes
 from outlast.utils.background import run_briefly, run_cancellable, run_with_timeout
@@ -73,6 +76,7 @@ def on_process_start() -> None:
     global _process_started_ns
     _process_started_ns = time.time_ns()
     atexit.register(note_sources)
+    atexit.register(activity_watcher.record_native_writes)
     activity_watcher.install()
 
 
@@ -103,6 +107,9 @@ def on_start(step: int, is_cancelled: Callable[[], bool], has_files: bool = Fals
     """Bring this host's files to the step at which a group has been accepted.
 
     `has_files` says that a manifest has done the former; see `restarts`.
+
+    Raises:
+        UserError: The files can't be downloaded, or the store has lost one.
     """
     if journal := Journal.of_this_rank():
         history = journal.read()
@@ -116,7 +123,7 @@ def on_start(step: int, is_cancelled: Callable[[], bool], has_files: bool = Fals
         if withdrawn := run_briefly(lambda: withdraw(journal.store, rollbacks), 120.0):
             logger.info(f"the rollback has withdrawn the later outputs from the store: {join_some(withdrawn)}")
         if not has_files:
-            _download_or_warn(partial(_restore_outputs, journal, step, is_cancelled), is_cancelled)
+            _download(partial(_restore_outputs, journal, step, is_cancelled), is_cancelled)
         if not has_files and launch_context.plan.has_single_launcher:
             _take_over(step, is_cancelled)
 
@@ -129,12 +136,16 @@ def _restore_outputs(journal: Journal, step: int, is_cancelled: Callable[[], boo
         with file_lock(journal.lock_file("restore"), RESTORE_TURN_S):
             restorer = FileRestorer(journal, index, step, is_cancelled)
             max_bytes -= restorer.restore(max_bytes)
-        _warn_of_unrestored(journal, restorer, step)
+        _check_restored(journal, restorer, step)
     restore_logs(journal, is_cancelled, max_bytes)
 
 
 def on_becoming_leader(step: int, is_cancelled: Callable[[], bool] = bool) -> None:
-    """Give this host the files that the program had after a step, before its code runs here as the main process."""
+    """Give this host the files that the program had after a step, before its code runs here as the main process.
+
+    Raises:
+        UserError: As for `on_start`.
+    """
     if not launch_context.plan.has_single_launcher:  # otherwise the previous leader has had the same disk
         _take_over(step, is_cancelled)
 
@@ -159,46 +170,53 @@ def _take_over(step: int, is_cancelled: Callable[[], bool]) -> None:
                 index = read_index()
             restorer = take_over(journal, index, point, has_other_hosts, is_cancelled)
         if restorer:
-            _warn_of_unrestored(journal, restorer, step)
+            _check_restored(journal, restorer, step)
+        journal.note(Behind(False))
 
     if has_other_hosts:
         note_step(step)
     if step and has_other_hosts:
-        if not _download_or_warn(fetch, is_cancelled):
+        try:
+            has_files = _download(fetch, is_cancelled)
+        except StorageError as e:
+            if journal.read().launch.is_behind:
+                raise
+            # A run whose script has stored nothing but logs needn't end in an outage.
+            logger.info(f"leading with this host's files, which were up to date; {e}")
+            has_files = False
+        if not has_files:
             journal.note(Takeover(time.time()))
     else:
         with suppress(Exception):  # only a deleted file can be missing, and the uploads report an outage
             fetch()
 
 
-def _download_or_warn(download: Callable[[], None], is_cancelled: Callable[[], bool]) -> bool:
-    """Make several attempts at a download, and return whether one has succeeded."""
+def _download(download: Callable[[], None], is_cancelled: Callable[[], bool]) -> bool:
+    """Make several attempts at a download. Return False if it is cancelled, and raise `UserError` if it fails."""
 
     def give_up_if_cancelled(error: Exception, delay_s: float) -> None:
-        if is_cancelled():
+        if is_cancelled() or isinstance(error, DataError):
             raise error
 
     try:
         attempts = partial(retry, download, RESTORE_RETRY_DELAYS_S, give_up_if_cancelled)
         run_cancellable(attempts, lambda: InterruptedError() if is_cancelled() else None)
+    except DataError:
+        raise
     except Exception as e:  # each driver has its own types
-        if not is_cancelled():
-            logger.warning(f"warning: the files that the script wrote earlier can't be downloaded: {describe_error(e)}")
-        return False
+        if is_cancelled():
+            return False
+        raise StorageError(
+            f"the files that the script wrote earlier can't be downloaded: {describe_error(e)}; check the store, the "
+            "credentials and the network"
+        ) from None
     return True
 
 
-def _warn_of_unrestored(journal: Journal, restorer: FileRestorer, step: int) -> None:
-    if restorer.conflicts:
-        _warn_once(
-            f"warning: this disk has another version of {join_some(restorer.conflicts)} than the run has stored, "
-            "perhaps another run's: if the script reads that, move it away and repeat the command"
-        )
+def _check_restored(journal: Journal, restorer: FileRestorer, step: int) -> None:
+    """Reject a damaged output. One that was never uploaded fails the launch at its end, unless it is saved again."""
     if restorer.damaged:
-        _warn_once(
-            f"warning: the store's copy of {join_some(restorer.damaged)} is damaged, so this host doesn't get it: if "
-            "the script needs that, repeat the step that wrote it with an earlier --checkpoint.load_step"
-        )
+        raise damaged_error(restorer.damaged)
     if lost := lost_outputs(journal, restorer.index, step):
         _warn_once(describe_lost(lost))
 
@@ -212,7 +230,7 @@ def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]
     """Return the outputs from before a step that neither the store nor this host has in their newest version."""
     lost = list[str]()
     for name in index.missing(rollback_log.read_all(journal.run_dir), step):
-        if version_of(path_of(journal, name)) != index.awaited[name].file_version:
+        if version_of(path_of(journal, name)) != index.awaited[name].file_version and not is_excluded(journal, name):
             lost.append(name)
     return lost
 
@@ -284,6 +302,7 @@ def is_complete_checkpoint(step: int) -> bool | None:
 
 def on_capture(step: int) -> None:
     """Record that the leader takes a checkpoint, which the files that were written until now belong to."""
+    activity_watcher.record_native_writes()
     note_step(step, has_led=True)
     if unstored := {name: file.version.mtime_ns for name, file in _unstored_files().items()}:
         note(Capture(launch_context.training, step, unstored))

@@ -194,8 +194,9 @@ class OutputIndex:
         stored = {each for name in names for each in upwards(name)}
         # Of a cache, the store has at most the saved tensors.
         stored -= {name for name, reason in self.left_out.items() if reason == Reason.CACHE and name not in names}
-        stored -= {name for name, reason in self.left_out.items() if reason == Reason.OWNER_ONLY}  # or an older version
         absent = {name for name in self.left_out.keys() - stored if not self.is_deleted(name)}
+        # Of a private file, it has or had at most an older version.
+        absent |= {name for name, reason in self.left_out.items() if reason == Reason.OWNER_ONLY}
         return by_reason({name: self.left_out[name] for name in absent if self.left_out[name] != Reason.RESUME})
 
     def current_links(self) -> dict[str, str]:

@@ -11,7 +11,7 @@ import tempfile
 import threading
 import time
 from collections import deque
-from collections.abc import Collection, Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cache
@@ -75,7 +75,9 @@ class Journal(OutputLocation):
     """One host's journal for one store."""
 
     @classmethod
-    def create(cls, store: str, run_dir: str, cwd: str, is_private: bool = False) -> "Journal":
+    def create(
+        cls, store: str, run_dir: str, cwd: str, exclude: Iterable[str] = (), is_private: bool = False
+    ) -> "Journal":
         """Return a launcher's journal, with a file in memory that lasts as long as this process."""
         overflow = ""
         try:
@@ -85,7 +87,8 @@ class Journal(OutputLocation):
                 f"warning: cannot create a file in {SHARED_MEMORY} ({e.strerror}), so the store will lack the files "
                 f"that the script writes while the disk of {run_dir} is full; keep space free there"
             )
-        return cls(store, run_dir, cwd, is_private, overflow)
+        paths = {os.path.normpath(Path(cwd, Path(path).expanduser())) for path in exclude if path}
+        return cls(store, run_dir, cwd, is_private, overflow, tuple(sorted({*paths, *map(os.path.realpath, paths)})))
 
     @classmethod
     def of_this_rank(cls) -> "Journal | None":

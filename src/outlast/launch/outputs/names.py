@@ -5,6 +5,7 @@ Paths and names are strings here and in `selection`, because a `Path` for each o
 
 import os
 import re
+import shlex
 from collections.abc import Collection, Iterator
 from fnmatch import fnmatch
 from functools import cache
@@ -42,12 +43,19 @@ class Namer:
     def __init__(self, location: OutputLocation) -> None:
         self._prefix = location.cwd.removesuffix("/") + "/"
         self._resolve = cache(_real_path)
+        self._excluded = location.excluded
+
+    def is_excluded(self, path: str) -> bool:
+        """Return whether `checkpoint.exclude` covers a path."""
+        return bool(self._excluded and (root_of(path, self._excluded) or root_of(self._resolved(path), self._excluded)))
+
+    def _resolved(self, path: str) -> str:
+        directory, _, base = path.rpartition("/")
+        return f"{self._resolve(directory or '/').removesuffix('/')}/{base}"
 
     def name_of(self, path: str) -> str:
         """Return a path's name among the outputs. A symbolic link has its own name, and not that of its target."""
-        directory, _, base = path.rpartition("/")
-        resolved = f"{self._resolve(directory or '/').removesuffix('/')}/{base}"
-        for each in (resolved, path):
+        for each in (self._resolved(path), path):
             name = each.removeprefix(self._prefix)
             if each.startswith(self._prefix) and not name.startswith(_RESERVED):
                 return name
@@ -67,6 +75,17 @@ def path_string_of(location: OutputLocation, name: str) -> str:
     if first == LOGS:
         return os.path.join(location.run_dir, "logs", rest)  # noqa: PTH118
     return os.path.join(location.cwd, name)  # noqa: PTH118
+
+
+def is_excluded(location: OutputLocation, name: str) -> bool:
+    """Return whether `checkpoint.exclude` covers an output."""
+    return bool(location.excluded) and Namer(location).is_excluded(path_string_of(location, name))
+
+
+def exclude_option(names: Collection[str]) -> str:
+    """Return the flag that excludes some outputs."""
+    paths = (name.removeprefix(OUTSIDE) if name.startswith(f"{OUTSIDE}/") else name for name in sorted(names))
+    return f"--checkpoint.exclude {shlex.quote(','.join(paths))}"
 
 
 def is_run_file(name: str) -> bool:

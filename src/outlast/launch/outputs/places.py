@@ -7,7 +7,7 @@ from pathlib import Path
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.names import LOGS, is_run_file, parent_of, path_of, temporary_root
+from outlast.launch.outputs.names import LOGS, is_excluded, is_run_file, parent_of, path_of, temporary_root
 
 
 class RestorePlaces:
@@ -33,6 +33,8 @@ class RestorePlaces:
     def contains(self, name: str) -> bool:
         """Return whether an output's path lies below one of the directories, or in a temporary one of the script."""
         path = path_of(self._journal, name).resolve()
+        if is_excluded(self._journal, name):
+            return False
         if parent_of(temporary_root(str(path)) or "") == str(Path(tempfile.gettempdir()).resolve()):
             return True
         return not self._directories.isdisjoint(path.parents)

@@ -192,13 +192,17 @@ class Finding:
             exit. An "excluded" file or directory isn't searched, because it is a library's or the launcher's.
             The program has "closed" a log like this, or without a version, has opened it again. A "foreign" file is
             somebody else's, although its times no longer show that, because outlast has renamed it.
+            `native_writes` has seen a rank write a "native" file, or put a "renamed" one in place. It couldn't tell who
+            has written an "unattributed" one, which is a "suspect" if `discovery` has skipped it.
         version: The file's version, or None if there was no such file or the kind needs none.
     """
 
     path: str
-    kind: Literal[
-        "prepared", "adopted", "foreign", "outdated", "found", "nearby", "skipped", "final", "excluded", "closed"
-    ]
+    kind: (
+        Literal["prepared", "adopted", "foreign", "outdated", "closed"]
+        | Literal["found", "nearby", "skipped", "suspect", "final", "excluded"]
+        | Literal["native", "renamed", "unattributed"]
+    )
     version: FileVersion | None
 
 
@@ -385,6 +389,13 @@ class Takeover:
 
 
 @dataclass(frozen=True)
+class Behind:
+    """Whether a follower lacked some of the stored outputs, other than logs, when it last looked."""
+
+    is_behind: bool
+
+
+@dataclass(frozen=True)
 class Overtaken:
     """Another launch had this host's steps already. If that `has_finished` the run, this launch replaces no output."""
 
@@ -478,7 +489,7 @@ class Indexed:
 
 Record = (
     (Write | Delete | Directory | Checkpoint | Finding | Role | Rename | Activity)
-    | (Finished | FilesStored | Arrived)
+    | (Finished | FilesStored | Arrived | Behind)
     | (Launch | Preparation | Start | Trained | Step | Capture | Leader | Takeover | Overtaken | Sources)
     | (Transfer | LogTransfer | Removal | Abandoned | Indexed)
 )
@@ -495,7 +506,7 @@ def key_of(record: Record) -> Hashable:
             return Capture, record.training, None if record.is_stored else record.step
         case Delete():
             return Delete, record.path
-        case Takeover() | Indexed() | FilesStored() | Arrived():
+        case Takeover() | Indexed() | FilesStored() | Arrived() | Behind():
             return type(record)
         case Checkpoint():
             return Checkpoint, record.path, record.kind, record.training, record.callback

@@ -1,7 +1,7 @@
 """Copying of a run's outputs from its store back to a host, so that the program finds what it has written elsewhere.
 
 The store's names are untrusted. So a file goes only below a directory that the program has named, is never hidden or
-importable, and never replaces a file that the run hasn't written, except in the trainer's checkpoints.
+importable, and never replaces a file that the run hasn't written. That gets another name.
 """
 
 import filecmp
@@ -28,6 +28,7 @@ from outlast.launch.outputs.places import RestorePlaces, is_restorable_file
 from outlast.launch.outputs.precedence import is_behind_store, was_displaced
 from outlast.launch.outputs.prefetch import prefetched_file
 from outlast.launch.outputs.records import Directory, Finding, LogTransfer, OutputVersion, Role, Transfer, version_of
+from outlast.launch.outputs.restarts.arrival import rename_foreign
 from outlast.launch.outputs.restore_progress import RestoreProgress
 from outlast.launch.outputs.verification import OutputVerifier
 from outlast.utils.background import run_briefly, run_cancellable
@@ -48,7 +49,6 @@ class FileRestorer:
 
     Attributes:
         index: The store's index.
-        conflicts: The outputs in whose place this host has another file, which is kept.
         damaged: The outputs that aren't restored, because they differ from what was uploaded.
     """
 
@@ -74,7 +74,6 @@ class FileRestorer:
         self._rollbacks = rollbacks = rollback_log.read_all(journal.run_dir)
         self._unsent = index.missing(rollbacks, step)
         self._verifier = OutputVerifier(journal.store, index, rollbacks)
-        self.conflicts = list[str]()
         self.damaged = list[str]()
 
     @own_writes()
@@ -153,13 +152,12 @@ class FileRestorer:
                 self._history.adopted[str(path)] = version_of(path)
                 self._note_restored(name, path)
                 return
-            if name in self._unsent or not (checkpoint := self._checkpoint_of(path)):
-                self.conflicts.append(name)
-                return
-            logger.info(f"replacing {checkpoint}, which isn't this run's, with the one in the store")
-            for each in files_in(checkpoint):  # another run's optimizer state must not stay beside these weights
-                if has_foreign_file(each, self._history):
-                    each.unlink()
+            # Another run's optimizer state must not stay beside these weights.
+            for each in files_in(self._checkpoint_of(path) or path):
+                is_renamed = each != path and str(each) in self._history.foreign
+                if has_foreign_file(each, self._history) and not is_renamed:
+                    rename_foreign(self._journal, each)
+            self._history = self._journal.read()
         _create_parent(self._journal, path)
         _install(file, path)
         self._set_times(path, self._version(name))

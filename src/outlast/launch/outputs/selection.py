@@ -34,11 +34,12 @@ class Reason(StrEnum):
     LINK = "symbolic links"
     FOREIGN = "overwritten between two launches"
     UNOBSERVED = "written by native code or another program"
+    UNATTRIBUTED = "written by native code or another program, which the system doesn't tell apart"
     NAME = "named with control characters or invalid UTF-8"
     LOST = "lost with a host"
 
 
-UNEXPECTED = (Reason.UNOBSERVED, Reason.OWNER_ONLY, Reason.NAME, Reason.LOST)
+UNEXPECTED = (Reason.UNOBSERVED, Reason.UNATTRIBUTED, Reason.OWNER_ONLY, Reason.NAME, Reason.LOST)
 """The reasons that a launch reports, because such a file may be a result."""
 
 
@@ -74,6 +75,7 @@ class Disk:
         files: The files that the history names, and those in the trainer's checkpoints.
         run_files: The logs, profiles and samples in the run directory.
         skipped: The names of what has changed beside the program's files, and may be the program's or anyone else's.
+        suspects: The same, for what a rank itself may have written; see `native_writes`.
         caches: The directories above the files that have declared themselves caches.
         names: The name of each cache, checkpoint and deleted path in the history, whether or not that exists.
         shared_dirs: The directories that hold all sorts of files, such as the working directory.
@@ -82,6 +84,7 @@ class Disk:
     files: Sequence[LocalFile] = ()
     run_files: Sequence[LocalFile] = ()
     skipped: Sequence[str] = ()
+    suspects: Sequence[str] = ()
     caches: Collection[str] = ()
     names: Mapping[str, str] = field(default_factory=dict)
     shared_dirs: Collection[str] = ()
@@ -119,6 +122,7 @@ def select_outputs(history: History, disk: Disk, is_finished: bool = False) -> S
     rules = _Rules(history, disk, written, is_finished)
     outputs = {file.name: file for file in disk.run_files if file.ctime_ns >= launched_ns}
     left_out = dict[str, Reason].fromkeys(disk.skipped, Reason.UNOBSERVED)
+    left_out |= dict.fromkeys(disk.suspects, Reason.UNATTRIBUTED)
     for file in written:
         if reason := rules.reason_to_leave_out(file):
             left_out[file.name] = reason
@@ -213,6 +217,10 @@ class _Rules:
         """Return whether a file's mode keeps it on this host. safetensors and `tempfile` give that to every file."""
         history = self._history
         if not file.is_private or file.path in history.tensor_files or file.path in history.renamed:
+            return False
+        # The audit hook has the last word on what it sees, and on a library's cache, where that renews its token.
+        is_observed = file.path in history.written or root_of(file.path, history.caches | history.excluded)
+        if file.path in history.natively_renamed and not is_observed:
             return False
         if file.version in (history.adopted.get(file.path), history.sent(file.name)):
             return False

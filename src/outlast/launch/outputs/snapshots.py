@@ -36,7 +36,8 @@ def snapshots_of(journal: Journal, files: Iterable[LocalFile]) -> Iterator[dict[
 def _copy_if_complete(journal: Journal, file: LocalFile, copy: Path) -> LocalFile | None:
     """Copy a file's given version, which is complete, or that of a later step which has ended. Return its state."""
     for _ in range(NUM_ATTEMPTS):
-        if not (found := describe_file(Path(file.path))):
+        found = describe_file(Path(file.path))
+        if not found or (found.is_private and not file.is_private):  # only `selection` may admit a private file
             return None
         current = file._replace(version=found.version, ctime_ns=found.ctime_ns)
         if current == file or current.ctime_ns <= min(last_step_end_ns(journal), time.time_ns() - QUIET_NS):

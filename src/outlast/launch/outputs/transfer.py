@@ -28,7 +28,7 @@ from outlast.launch.outputs.precedence import is_behind_store, was_displaced
 from outlast.launch.outputs.records import NO_POINT, Delete, OutputVersion, Point, Removal, Transfer
 from outlast.launch.outputs.redaction import without_secrets
 from outlast.launch.outputs.restarts.stored_versions import VersionUploader
-from outlast.launch.outputs.selection import LocalFile, Selection, select_outputs
+from outlast.launch.outputs.selection import LocalFile, Reason, Selection, select_outputs
 from outlast.launch.outputs.snapshots import snapshots_of
 from outlast.utils.files.atomic_fs import unique_suffix
 from outlast.utils.messages.credentials import HIDDEN
@@ -269,6 +269,8 @@ class FileUploader:
         # A file that changes during its upload must not replace a complete one.
         targets = dict[str, tuple[LocalFile, Path]]()
         for file in files:
+            if not (is_last or file.name in snapshots or _is_unchanged(file)):  # it may now be private, for example
+                continue
             may_change = not is_last or file.path in history.launch.final  # another program may outlive this one
             target = PARTIAL + unique_suffix() if may_change and file.name in stored else file.name
             targets[target] = snapshots.get(file.name, (file, Path(file.path)))
@@ -330,6 +332,8 @@ class FileUploader:
         """Return when the program has deleted a stored file, `NO_POINT` if it isn't needed anyway, or else None."""
         if root_of(name, survey.former_best) and name not in index.additions:
             return NO_POINT
+        if is_finished and survey.selection.left_out.get(name) is Reason.OWNER_ONLY:
+            return NO_POINT  # an earlier, readable version must not pass for the result
         version = index.stored(name)
         if (root := root_of(name, survey.emptied)) and not survey.emptied[root].precedes(version):
             point = survey.emptied[root].point
@@ -355,10 +359,14 @@ def _hash_if_unchanged(file: LocalFile) -> str | None:
     """Return the hash of a file that has just been uploaded, or None if the store may have received other bytes."""
     with suppress(FileNotFoundError):
         file_hash = hash_output(Path(file.path))
-        current = describe_file(Path(file.path))
-        if current and (current.version, current.ctime_ns) == (file.version, file.ctime_ns):
+        if _is_unchanged(file):
             return file_hash
     return None
+
+
+def _is_unchanged(file: LocalFile) -> bool:
+    current = describe_file(Path(file.path))
+    return current is not None and (current.version, current.ctime_ns) == (file.version, file.ctime_ns)
 
 
 def _replacements(uploads: list[LocalFile], stored: Collection[str], index: OutputIndex) -> dict[str, OutputVersion]:

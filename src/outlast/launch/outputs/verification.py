@@ -8,13 +8,23 @@ from collections.abc import Collection
 from pathlib import Path
 
 from outlast.core.events.rollback_log import Rollback
+from outlast.errors import DataError
 from outlast.launch.outputs.index import OutputIndex, hash_output
 from outlast.launch.outputs.log_transfer import hash_of
-from outlast.launch.outputs.names import APPENDED
+from outlast.launch.outputs.names import APPENDED, exclude_option
 from outlast.launch.outputs.records import OutputVersion
+from outlast.utils.messages.formatting import join_some
 
 OVERLAP_S = 60.0
 """If two hosts list an upload under one name within this time, either one may have reached the store last."""
+
+
+def damaged_error(names: Collection[str]) -> DataError:
+    """Return the rejection of a host that needs some outputs which the store has lost or changed."""
+    return DataError(
+        f"the store's copy of {join_some(sorted(names))} is damaged or gone: repeat the step that wrote it with an "
+        f"earlier --checkpoint.load_step, or continue without it with {exclude_option(names)}"
+    )
 
 
 class OutputVerifier:

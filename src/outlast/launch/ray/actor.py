@@ -170,7 +170,8 @@ class GroupRunner:
         os.chdir(work)
         self._prefix = os.fsencode(f"{Path.cwd()}/")
 
-        outputs = Journal.create(spec.store, str(self._run_dir), str(Path.cwd()), is_private=True)
+        exclude = plan.config.checkpoint.exclude
+        outputs = Journal.create(spec.store, str(self._run_dir), str(Path.cwd()), exclude, is_private=True)
         self._output_notices = list[str]()
         self._outputs = OutputCopier(outputs, self._output_notices.append)
 

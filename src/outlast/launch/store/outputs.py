@@ -29,9 +29,9 @@ from outlast.launch.outputs.hooks import lost_outputs
 from outlast.launch.outputs.index import OutputIndex, by_reason, describe_lost
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.log_transfer import MAX_CHUNK_BYTES, copy_logs, join_chunks
-from outlast.launch.outputs.names import FINISHED, LOGS, is_run_file, path_of, upwards
+from outlast.launch.outputs.names import FINISHED, LOGS, exclude_option, is_excluded, is_run_file, path_of, upwards
 from outlast.launch.outputs.prefetch import discard_prefetched, prefetch
-from outlast.launch.outputs.records import OutputVersion, Overtaken, Sources, Transfer, version_of
+from outlast.launch.outputs.records import Behind, OutputVersion, Overtaken, Sources, Transfer, version_of
 from outlast.launch.outputs.restarts.manifest import Manifests
 from outlast.launch.outputs.restarts.storage import FileStorage
 from outlast.launch.outputs.restarts.stored_versions import upload_manifests
@@ -241,7 +241,10 @@ class OutputCopier:
                 if may_lead and not (self.is_paused or history.leads):
                     with journal.lock("restore", 0.0):
                         restorer = FileRestorer(journal, OutputIndex.read(journal.store), math.inf, bool)
-                        prefetch(journal, restorer.needed_versions(history.max_restore_bytes), lambda: self.is_paused)
+                        needed = restorer.needed_versions(history.max_restore_bytes)
+                        if bool(needed) != history.launch.is_behind:
+                            journal.note(Behind(bool(needed)))
+                        prefetch(journal, needed, lambda: self.is_paused)
             duration_s = time.monotonic() - started_at
 
     def _has_come_too_late(self) -> bool:
@@ -297,7 +300,8 @@ class OutputCopier:
         index = OutputIndex.read(journal.store)
         self.summary = f"copied {pluralize(len(selection.outputs), 'file')} to {self._address}"
         if history.leads:
-            self.summary += self._describe_unexpected(selection, index)
+            for reason, names in self._unexpected(selection, index).items():
+                self.summary += f"; not copied ({reason}): {join_some(names)}"
             self._last_selection = selection
 
     def _copy_everything(self, is_finished: bool) -> Selection:
@@ -311,8 +315,8 @@ class OutputCopier:
         selection = copy()
         return copy() if not is_finished and discover(self.journal, is_complete=True) else selection
 
-    def _describe_unexpected(self, selection: Selection, index: OutputIndex) -> str:
-        """Return the summary's part about the left-out files that may be results, or "" if there are none."""
+    def _unexpected(self, selection: Selection, index: OutputIndex) -> dict[str, list[str]]:
+        """Return the left-out files that may be results, by reason."""
         unexpected = {name: reason for name, reason in selection.left_out.items() if reason in UNEXPECTED}
         if unexpected:  # another host with the same disk may have written and uploaded them
             stored_names = {each for name in RemoteFS(self._address).files() for each in upwards(name)}
@@ -320,9 +324,7 @@ class OutputCopier:
                 stored = index.stored(name)
                 if not stored or version_of(path_of(self.journal, name)) in (stored.file_version, None):
                     del unexpected[name]
-        return "".join(
-            f"; not copied ({reason}): {join_some(names)}" for reason, names in by_reason(unexpected).items()
-        )
+        return by_reason(unexpected)
 
     def _publish(self) -> None:
         journal = self.journal
@@ -352,6 +354,7 @@ class OutputCopier:
         lost = lost_outputs(self.journal, index, math.inf)
         dispensable = index.for_resume | {*filter(is_run_file, lost)}
         unstorable = list[str]()
+        suspects = self._suspects(index)
         if self._last_selection:
             dispensable -= self._last_selection.lost  # only the end shows that a checkpoint has the only model
             unstorable = by_reason(self._last_selection.left_out).get(Reason.NAME, [])
@@ -367,8 +370,21 @@ class OutputCopier:
                 f"the store lacks {join_some([*map(ascii, unstorable)])}: expected a name in UTF-8 without "
                 "control characters; copy it from this host, and correct the script"
             )
+        elif suspects:
+            self.results_error = (
+                f"the store lacks {join_some(suspects)}, because this system doesn't show whether the script or "
+                "another program has written that: copy a result from its host, and have the script write it into a "
+                f"directory that it creates; for any other file, pass {exclude_option(suspects)}"
+            )
         elif lost:
             self._log(describe_lost(lost))
+
+    def _suspects(self, index: OutputIndex) -> list[str]:
+        """Return the files that the store lacks because a host couldn't tell whether they are results."""
+        if Reason.UNATTRIBUTED not in index.left_out.values():
+            return []
+        names = index.left_out_by_reason(RemoteFS(self._address).files()).get(Reason.UNATTRIBUTED, [])
+        return [name for name in names if not is_excluded(self.journal, name)]
 
     def _note_publication(self, sources: Sources, has_trained: bool) -> None:
         """Record that this launch's code has written the results, and so supersedes the code that trained the run."""

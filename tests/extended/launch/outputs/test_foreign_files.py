@@ -176,3 +176,39 @@ def test_a_hidden_file_that_the_script_has_read_and_deleted_stays_on_the_host(tm
     scenario = Scenario(tmp_path, loop(before, "step == 2 and os.remove('.env')"), {".env": "hunter2"}, has_store=True)
     scenario.finish()
     assert not [path for path in scenario.store.rglob("*") if path.is_file() and path.read_bytes() == b"hunter2"]
+
+
+def test_excluded_paths_are_neither_stored_nor_undone(tmp_path: Path) -> None:
+    body = "append('out/kept/steps.txt', step); append('out/log.txt', step); torch.save(step, 'scratch.pt')"
+    scenario = Scenario(tmp_path, loop("os.makedirs('out/kept', exist_ok=True)", body), has_store=True)
+    scenario.options.append("--checkpoint.exclude=out/kept,scratch.pt")
+    scenario.kill_at(7)
+    files = scenario.finish()
+    assert files["out/log.txt"].split() == [*map(str, range(1, 13))]
+    assert files["out/kept/steps.txt"].split() == [*map(str, (*range(1, 8), *range(5, 13)))]
+    assert {path.name for path in scenario.store.glob("outputs/**/*.*t")} == {"log.txt"}
+
+
+@pytest.mark.parametrize("damage", ["changed", "deleted"])
+def test_a_new_host_rejects_a_result_that_the_store_has_lost(tmp_path: Path, damage: str) -> None:
+    scenario = Scenario(tmp_path, loop(body=f"step == 2 and {SCORE}"), has_store=True)
+    scenario.interrupt_at(7)
+    stored = scenario.store / "outputs/score.txt"
+    stored.write_text("9") if damage == "changed" else stored.unlink()
+    scenario.disk = scenario.new_disk()
+    assert scenario.start().wait(TIMEOUT_S) == EXIT_REFUSED, scenario.output
+    assert "--checkpoint.exclude score.txt" in scenario.output
+    scenario.options.append("--checkpoint.exclude=score.txt")
+    assert not scenario.finish()
+
+
+@pytest.mark.parametrize(("use", "is_rejected"), [("os.path.exists('.best')", True), ("open('.best', 'w')", False)])
+def test_a_new_host_may_lack_a_hidden_result_until_the_script_needs_it(
+    tmp_path: Path, use: str, is_rejected: bool
+) -> None:
+    body = f"step == 2 and Path('.best').write_text('2'); step == 10 and {use}"
+    scenario = Scenario(tmp_path, loop(body=body), has_store=True)
+    scenario.interrupt_at(7)
+    scenario.disk = scenario.new_disk()
+    assert scenario.start().wait(TIMEOUT_S) == (EXIT_REFUSED if is_rejected else 0), scenario.output
+    assert ("the script has used .best" in scenario.output) == is_rejected and "warning" not in scenario.output

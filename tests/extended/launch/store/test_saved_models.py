@@ -242,8 +242,7 @@ def check(job: Job, root: Path) -> None:
     assert download.returncode == bool(lost) == ("warning: " in download.stdout + download.stderr), (job, download)
     reasons = {*re.findall(r"not in the store \((.*?)\)", download.stdout)}
     assert job.operations or reasons <= {Reason.LINK}, (job, download.stdout)  # the script halts with a link
-    barred = r"warning: this host doesn't get (\.hidden|export\.py|, )+: "
-    assert job.unsent_step or "warning: " not in re.sub(barred, "", output), (job, output)
+    assert job.unsent_step or "warning: " not in output, (job, output)
     assert "not copied" not in output or any(each.name in EXCUSES for each in job.operations), (job, output)
 
     plain, local, found = (models_in(root / name) for name in ("plain", job.next_dir, "result"))

@@ -246,6 +246,9 @@ ELSEWHERE = {
         ("--checkpoint.upload_trainer_checkpoints", "--checkpoint.max_restore_gb"),
         "test_all_checkpoints_are_stored_and_rotated_without_a_download",
     ),
+    "launch/outputs/test_foreign_files.py": {
+        "--checkpoint.exclude": "test_excluded_paths_are_neither_stored_nor_undone"
+    },
     "launch/test_remedies.py": {"--survive": "test_an_unmodified_script_is_given_a_flag_that_works"},
     "faults/test_mixed_hardware.py": {
         f"{FT}mixed_hardware": "test_the_rejection_names_the_option_with_which_the_run_resumes",

@@ -75,8 +75,7 @@ def test_a_shared_directory_gives_only_what_the_script_may_have_written(host: Ho
 
         def write_unobserved(name, num_bytes=1):
             await_disk_clock()
-            os.write(descriptor := ctypes.CDLL(None).creat(name.encode(), 0o644), bytes(num_bytes))
-            os.close(descriptor)
+            os.waitpid(os.posix_spawnp("truncate", ["truncate", "-s", str(num_bytes), name], os.environ), 0)
             await_disk_clock(hooks.CLOCK_TICK_NS)
 
         def end_step(step):
@@ -99,7 +98,8 @@ def test_a_shared_directory_gives_only_what_the_script_may_have_written(host: Ho
         service.join()
         end_step(2)
         write_unobserved("key-beside-service")
-        write_unobserved("native", 100_000)
+        os.write(ctypes.CDLL(None).creat(b"native", 0o644), bytes(100_000))
+        await_disk_clock(hooks.CLOCK_TICK_NS)
         end_step(3)
         end_step(4)
         ctypes.CDLL(None).utime(b"dataset", None)

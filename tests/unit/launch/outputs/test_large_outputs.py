@@ -153,8 +153,10 @@ def test_what_another_run_writes_between_two_launches_is_no_output(hosts: list[H
     os.utime(host.journal.file, (time.time() - 60,) * 2)
     host.journal.note_launch()
     assert host.copy() == stored
-    assert restore_files(host).conflicts == ["best.pt"]
-    assert [path.read_text() for path in paths] == ["theirs", "ours"] and not path.exists()
+    restore_files(host)
+    assert [path.read_text() for path in paths] == ["ours", "ours"] and not path.exists()
+    assert [Path(f"{each}.other").read_text() for each in (*paths, path)] == ["theirs"] * 3
+    assert host.copy() == stored
 
 
 def test_a_saved_model_is_an_output_although_the_disks_clock_lags(hosts: list[Host], monkeypatch: Any) -> None:

@@ -14,9 +14,10 @@ from outlast.config.context.placement import Local, SharedStore
 from outlast.config.context.rank_plan import RankPlan
 from outlast.core.events import rollback_log
 from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.errors import DataError, StorageError
 from outlast.launch.outputs import copy_requests, hooks, journal, prefetch
 from outlast.launch.outputs.index import OutputIndex
-from outlast.launch.outputs.records import Checkpoint, Delete, Leader, Write
+from outlast.launch.outputs.records import Behind, Checkpoint, Delete, Leader, Write
 from outlast.launch.outputs.restore import FileRestorer, restore_logs
 from outlast.launch.outputs.transfer import FileUploader
 from outlast.launch.store.outputs import OutputCopier
@@ -238,6 +239,28 @@ def test_a_new_leader_takes_large_files_from_what_it_has_prefetched(hosts: list[
     monkeypatch.delattr(RemoteFS, "get_files")
     lead(b, 1, a)
     assert files_of(b.cwd) == {"best.pt": "second"}
+
+
+def test_a_leader_that_cant_download_the_results_that_it_lacks_fails(hosts: list[Host], monkeypatch: Any) -> None:
+    a, b = hosts
+    lead(a, 0, b)
+    a.write("best.json", "0.9")
+    a.copy()
+    b.journal.note(Behind(True))
+    monkeypatch.setattr(hooks, "RESTORE_RETRY_DELAYS_S", ())
+    monkeypatch.delattr(RemoteFS, "get_files")
+    with pytest.raises(StorageError, match="can't be downloaded"):
+        lead(b, 1, a)
+
+
+def test_a_new_leader_rejects_a_damaged_result(hosts: list[Host]) -> None:
+    a, b = hosts
+    lead(a, 0, b)
+    a.write("best.json", "0.9")
+    a.copy()
+    Path(a.journal.store, "outputs/best.json").write_text("0.1")
+    with pytest.raises(DataError, match=r"--checkpoint\.exclude best\.json"):
+        lead(b, 1, a)
 
 
 def test_a_leader_that_cant_download_says_so_and_loses_no_line(

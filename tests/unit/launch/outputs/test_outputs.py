@@ -318,3 +318,25 @@ def test_download_skips_names_that_leave_the_directory(tmp_path: Path) -> None:
         remote.write(f"outputs/{name}", b"x")
     main(["download", store, str(tmp_path / "result")])
     assert [path.name for path in tmp_path.rglob("*")] == ["result", "good"]
+
+
+@pytest.mark.parametrize("moment", ["before its snapshot", "during its upload"])
+def test_neither_version_is_stored_if_a_private_file_replaces_a_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str
+) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    path = host.write("result", "early")
+    host.journal.note(Step(time.time_ns(), 1))
+    owner, name = (snapshots, "_copy_if_complete") if moment == "before its snapshot" else (RemoteFS, "put_files")
+    function = getattr(owner, name)
+
+    def replace_first(*args: Any) -> Any:
+        host.write("result", "private").chmod(0o600)
+        return function(*args)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(snapshots, "last_step_end_ns", lambda _: 2 * time.time_ns())
+        patch.setattr(owner, name, replace_first)
+        assert "private" not in host.copy(is_last=False).values()
+    assert not host.copy(is_finished=True) and path.exists()
+    assert OutputIndex.read(host.journal.store).left_out_by_reason(()) == {Reason.OWNER_ONLY: ["result"]}

@@ -8,7 +8,8 @@ those of the checkpoint. That applies while one launcher runs all groups, to a s
 3. `capture` lists them in a `manifest` for each checkpoint, and `stored_versions` copies that to the store.
 4. Before a start, `launch/start_files.py` renames them into `storage`. `cache_choice` says whether the caches go
    too, and `renames` gives the user's own files their first names.
-5. `arrival` brings them back, and gives them the manifest's versions.
+5. `arrival` brings them back, and gives them the manifest's versions. The program must not use the
+   `unrestored` ones.
 6. The first step after that is the point of no return. Until then, the launcher can undo the start.
 
 `hooks` has what the engine calls. All modules identify a file by its name among the outputs; see `outputs/names.py`.

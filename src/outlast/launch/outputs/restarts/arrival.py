@@ -12,7 +12,7 @@ from pathlib import Path
 from outlast.launch.outputs.disk import describe_file
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.names import Namer, path_of, temporary_root
+from outlast.launch.outputs.names import Namer, is_excluded, path_of, temporary_root
 from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import Directory, Finding, Record, Role, Transfer, Write, version_of
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, hash_of_start
@@ -93,10 +93,14 @@ class Arrival:
         self._adopt(path, entry)
 
     def remove_substitutes(self, lacking: Mapping[str, Entry]) -> None:
-        """Remove what this start has written in place of results that are lost, such as untrained weights."""
+        """Remove what lies in place of results that are lost, such as untrained weights or another job's files."""
         for name, entry in lacking.items():
+            path = path_of(self._journal, name)
+            is_foreign = path.exists() and self._history.foreign.get(str(path)) == version_of(path)
             if entry.kind in RESULT_KINDS and name in self._files.prepared:
                 self._remove(name)
+            elif is_foreign and self._may_change(name):
+                rename_foreign(self._journal, path)
 
     def finish(self) -> None:
         """Create the manifest's links and empty directories, and give its directories their times."""
@@ -125,6 +129,8 @@ class Arrival:
         """Return whether a path needs nothing from the store, once it has got what this disk has."""
         path = path_of(self._journal, name)
         if name in self._files.shared or entry.kind in (Kind.DIRECTORY, Kind.LINK, Kind.DELETED, Kind.SHARED):
+            return True
+        if is_excluded(self._journal, name):  # only since that checkpoint
             return True
         if entry.kind is Kind.PREPARED and not entry.hash:
             return True

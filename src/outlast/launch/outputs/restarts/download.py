@@ -25,9 +25,8 @@ from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, 
 from outlast.launch.outputs.restarts.ownership import RunFiles
 from outlast.launch.outputs.restarts.stored_versions import VERSIONS
 from outlast.launch.outputs.restore import FileRestorer, download_outputs, restore_logs, within_limit
-from outlast.launch.outputs.verification import OutputVerifier
+from outlast.launch.outputs.verification import OutputVerifier, damaged_error
 from outlast.utils.background import run_briefly
-from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.log import logger
 
 
@@ -44,6 +43,7 @@ class StoredFiles:
         names: The program's files among the outputs.
         has_finished: Whether a launch has completed the run.
         redacted: The entries that take the place of those whose stored versions have turned out to be redacted.
+        barred: The results that this host lacks, and that `outputs/places.py` doesn't let it have.
     """
 
     def __init__(self, journal: Journal, step: int, listed: Collection[str], is_cancelled: Callable[[], bool]) -> None:
@@ -61,6 +61,8 @@ class StoredFiles:
         self.names = {*self._outputs}
         self.has_finished = bool(self._index.published)
         self.redacted = dict[str, Entry]()
+        self.barred = set[str]()
+        self._objects = objects
 
     @classmethod
     def read(
@@ -123,7 +125,11 @@ class StoredFiles:
             restore_logs(journal, self._is_cancelled, max_bytes, excluded=own)
 
     def download(self, arrival: Arrival, needed: Mapping[str, Entry], max_bytes: float) -> set[str]:
-        """Install the versions that the store has of some entries, and return their names."""
+        """Install the versions that the store has of some entries, and return their names.
+
+        Raises:
+            DataError: The store has lost or changed a result since its upload.
+        """
         journal = self._journal
         places = RestorePlaces(journal, journal.read(), listed=needed)
         newest_first = sorted(filter(places.allows, needed), key=lambda name: -needed[name].mtime_ns)
@@ -133,32 +139,36 @@ class StoredFiles:
         for name in within_limit(sources, sources, max_bytes):
             names_by_object[sources[name][0].name].append(name)
         installed = set[str]()
+        unsuitable = set[str]()
         damaged = set[str]()
 
         def receive(key: str, file: Path) -> None:
             for name in names_by_object[key]:
                 is_last = name == names_by_object[key][-1]
                 is_intact = self._install(arrival, name, needed[name], file, key == f"outputs/{name}", is_last)
-                (installed if is_intact else damaged).add(name)
+                (installed if is_intact else unsuitable).add(name)
+                if not is_intact and key == f"outputs/{name}" and self._verifier().is_damaged(name, file):
+                    damaged.add(name)
 
         def download() -> None:
             pending = {key: sources[names[0]] for key, names in names_by_object.items() if names[-1] not in installed}
             download_outputs(journal, journal.store, pending, receive, self._is_cancelled)
 
         read_with_retries(journal.store, download)
+        gone = needed.keys() & self._verifier().absent(self._outputs)
+        if broken := [name for name in (damaged | gone) - installed if _is_result(needed[name])]:
+            raise damaged_error(broken)
         lacking = needed.keys() - installed
         FileRestorer(journal, self._index, self._step, bool).note_outdated(lacking & self._outputs.keys())
-        if barred := sorted(
-            name for name in needed.keys() - {*newest_first} if _is_missed(journal, name, needed[name])
-        ):
-            logger.warning(
-                f"warning: this host doesn't get {join_some(barred)}: expected files that are neither hidden nor "
-                "Python modules, in the working directory or in one that the script creates before training"
-            )
-        unavailable = (name for name in newest_first if name not in sources or name in damaged)
+        self.barred = {name for name in needed.keys() - {*newest_first} if _is_missed(journal, name, needed[name])}
+        unavailable = (name for name in newest_first if name not in sources or name in unsuitable)
         if lost := sorted(name for name in unavailable if _is_missed(journal, name, needed[name])):
             logger.warning(describe_lost(lost))
         return installed
+
+    def _verifier(self) -> OutputVerifier:
+        rollbacks = rollback_log.read_all(self._journal.run_dir)
+        return OutputVerifier(self._journal.store, self._index, rollbacks, self._objects)
 
     def _install(self, arrival: Arrival, name: str, entry: Entry, file: Path, is_output: bool, is_last: bool) -> bool:
         """Give a path a downloaded file, and return whether that was the right one."""
@@ -171,9 +181,7 @@ class StoredFiles:
             entry = entry._replace(hash=hash_of_start(file, entry.num_bytes))
             self.redacted[name] = entry
         if not entry.hash:
-            if OutputVerifier(journal.store, self._index, rollback_log.read_all(journal.run_dir)).is_damaged(
-                name, file
-            ):
+            if self._verifier().is_damaged(name, file):
                 return False
             if version := self._index.stored(name):
                 entry = entry._replace(mtime_ns=version.mtime_ns)
@@ -210,7 +218,12 @@ class StoredFiles:
         return [chunk._replace(name=f"outputs/{chunk.name}") for chunk in chunks]
 
 
+def _is_result(entry: Entry) -> bool:
+    """Return whether an entry is a result that belongs in the store, other than a log."""
+    return entry.is_stored and entry.kind in RESULT_KINDS and entry.kind is not Kind.LOG
+
+
 def _is_missed(journal: Journal, name: str, entry: Entry) -> bool:
-    """Return whether the program lacks a result that belongs in the store. Another version gets its own warning."""
+    """Return whether the program lacks a result that belongs in the store."""
     is_result = entry.is_stored and entry.kind in RESULT_KINDS
     return is_result and not path_of(journal, name).exists()

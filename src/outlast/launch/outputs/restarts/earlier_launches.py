@@ -11,7 +11,7 @@ from dataclasses import replace
 from outlast.errors import ConfigError
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, HEARTBEAT_S, Journal, Neighbor
-from outlast.launch.outputs.names import OUTSIDE, path_of, root_of, upwards
+from outlast.launch.outputs.names import OUTSIDE, is_excluded, path_of, root_of, upwards
 from outlast.launch.outputs.records import Directory, Finding, Finished, Record, Role, Write, version_of
 from outlast.launch.outputs.restarts.arrival import rename_foreign
 from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest
@@ -79,6 +79,8 @@ def adopt_manifests(journal: Journal, manifests: Sequence[Manifest]) -> set[str]
         path = path_of(journal, name)
         originals = (each.originals[name] for each in manifests if name in each.originals)
         if name in files or name in files.shared or not is_file(path) or any(each.equals(path) for each in originals):
+            continue
+        if is_excluded(journal, name):
             continue
         is_log = versions[-1].kind is Kind.LOG
         if any(entry.equals(path) for entry in versions):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from outlast.config import Settings
 from outlast.config.context.launch_context import launch_context
-from outlast.errors import StorageError
+from outlast.errors import DataError, StorageError
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal, note, note_last_prepared, note_training_start
 from outlast.launch.outputs.names import Namer, path_of
@@ -22,6 +22,7 @@ from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, 
 from outlast.launch.outputs.restarts.observer import observer_of
 from outlast.launch.outputs.restarts.ownership import RunFiles
 from outlast.launch.outputs.restarts.retention import prune_disk
+from outlast.launch.outputs.restarts.unrestored import BARRED, OTHER_VERSION
 from outlast.utils.files import writer_hooks
 from outlast.utils.files.file_lock import file_lock
 from outlast.utils.files.open_files import files_open_for_writing, mapped_files, writing_descriptors
@@ -45,15 +46,18 @@ class RankFiles:
 
     Attributes:
         until_arrival: Holds what lasts until this process's first training begins.
+        absence_watch: Holds the observation of failed lookups, which lasts longer if a file can't be restored.
     """
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._observer = observer_of(journal)
         self._storage = self._observer.storage
+        self._unrestored = self._observer.unrestored
         self._manifests = self._observer.manifests
         self._builder = ManifestBuilder(journal, self._storage)
         self.until_arrival = ExitStack()
+        self.absence_watch = ExitStack()
         self._max_bytes = float("inf")
         self._start = ManifestId(0, 0)
         """The point at which the current training has begun in this process."""
@@ -77,7 +81,7 @@ class RankFiles:
         """Give the program the files of the checkpoint that it has loaded. Return False if that has no manifest.
 
         Raises:
-            StorageError: The files can't be restored.
+            UserError: The files can't be restored.
         """
         self._start = ManifestId(launch_context.training, step, is_finished)
         self._has_arrived = self._has_committed = False
@@ -89,6 +93,8 @@ class RankFiles:
             has_files = self._arrive(ranks, is_cancelled)
         self._started_at = time.monotonic()
         self.until_arrival.close()
+        if not self._unrestored:
+            self.absence_watch.close()
         self._call_arrived_hooks()
         if not self._journal.store:  # otherwise the outputs' hooks do that
             note_training_start(config, ranks.rank, step)
@@ -122,20 +128,24 @@ class RankFiles:
         at_end = [int(link.name) for link in writing_descriptors() if _is_at_end(int(link.name))]
         ranks.all(None)
 
-        def restore() -> tuple[bool, str]:
-            try:
-                with own_writes():
-                    return self._restore_once(is_cancelled), ""
-            except Exception as e:  # each driver has its own types
-                return False, str(e) or type(e).__name__
+        has_manifest = False
 
-        has_manifest, error = ranks.wait_first(restore)
-        if error:
-            raise StorageError(f"the script's files of step {self._start.step} can't be restored: {error}")
+        @own_writes()
+        def restore() -> None:
+            nonlocal has_manifest
+            try:
+                has_manifest = self._restore_once(is_cancelled)
+            except DataError:
+                raise
+            except Exception as e:  # each driver has its own types
+                error = str(e) or type(e).__name__
+                raise StorageError(f"the script's files of step {self._start.step} can't be restored: {error}") from e
+
+        ranks.check_first(restore)
         for descriptor in at_end:
             with suppress(OSError):
                 os.lseek(descriptor, 0, os.SEEK_END)
-        return has_manifest
+        return ranks.first(has_manifest)
 
     def _restore_once(self, is_cancelled: Callable[[], bool]) -> bool:
         """Restore the files, unless another group of this host has."""
@@ -193,10 +203,15 @@ class RankFiles:
         if arrival and not self._has_arrived:
             self._builder.inherit(arrival.manifest, {name: needed[name] for name in needed.keys() - self._lost})
             arrival.remove_substitutes(needed)
-            _warn_of_other_versions(journal, needed, step)
+            self._note_other_versions(needed)
         if arrival:
             arrival.finish()
         return manifest is not None
+
+    def _note_other_versions(self, needed: dict[str, Entry]) -> None:
+        """Note the files that the program would find with other contents than at its checkpoint."""
+        names = (name for name, entry in needed.items() if entry.kind in (Kind.FILE, Kind.MODEL))
+        self._unrestored.add([name for name in names if path_of(self._journal, name).exists()], OTHER_VERSION)
 
     def _read_manifest(self) -> Manifest | None:
         """Return the manifest of the checkpoint that this process has loaded, if it has one."""
@@ -237,6 +252,9 @@ class RankFiles:
             arrival.manifest = replace(manifest, entries={**manifest.entries, **stored.redacted})
             self._amend_manifest(stored.redacted)
         self._lost = needed.keys() - stored.names
+        self._unrestored.add(stored.barred, BARRED)
+        if stored.barred:
+            logger.info(f"this host doesn't get {join_some(sorted(stored.barred))}; see `outlast docs files`")
         stored.continue_logs(manifest, self._max_bytes)
         return {name: entry for name, entry in needed.items() if name not in installed}
 
@@ -278,7 +296,8 @@ class RankFiles:
     # Checkpoints -----------------------------------------------------------------------------------
 
     def on_commit(self) -> None:
-        """Note that a step has ended. The first one makes this start final."""
+        """Note that a step has ended. The first one makes this start final. See `UnrestoredFiles` for the error."""
+        self._unrestored.check()
         if not self._has_committed:
             self._has_committed = True
             self._end_return()
@@ -288,6 +307,7 @@ class RankFiles:
         """Make this start final if the program has finished, even without a step."""
         if launch_context.has_finished:
             self._end_return()
+        self._unrestored.check()
 
     @own_writes()
     def _end_return(self) -> None:
@@ -420,16 +440,6 @@ def _is_at_end(descriptor: int) -> bool:
     with suppress(OSError):  # as for a pipe
         return os.lseek(descriptor, 0, os.SEEK_CUR) == os.fstat(descriptor).st_size
     return False
-
-
-def _warn_of_other_versions(journal: Journal, needed: dict[str, Entry], step: int) -> None:
-    """Name the files that the program will find with other contents than at its checkpoint."""
-    names = [name for name, entry in needed.items() if entry.kind in (Kind.FILE, Kind.MODEL)]
-    if others := sorted(name for name in names if path_of(journal, name).exists()):
-        logger.warning(
-            f"warning: the script finds {join_some(others)} with other contents than at step {step}, because outlast "
-            "couldn't keep that version, as when native code or another program has replaced it"
-        )
 
 
 def rank_files() -> RankFiles | None:

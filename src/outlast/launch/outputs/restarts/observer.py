@@ -18,6 +18,7 @@ from outlast.launch.outputs.names import Namer, parent_of, root_of
 from outlast.launch.outputs.records import FileVersion, Finding, Rename, Role, version_of
 from outlast.launch.outputs.restarts.manifest import manifests_of
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, Area, FileStorage, is_directory
+from outlast.launch.outputs.restarts.unrestored import UnrestoredFiles
 from outlast.utils.files.open_files import files_open_for_writing
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.processes.rank_env import RankEnv
@@ -39,6 +40,7 @@ class FileObserver:
     Attributes:
         storage: Holds the versions.
         manifests: Name the versions to keep.
+        unrestored: The files that the program must not use.
     """
 
     rank_pid: ClassVar[int | None] = None
@@ -50,6 +52,7 @@ class FileObserver:
         """The journal as of the last time that a path was unknown."""
         self.storage = FileStorage(journal, lambda: journal.read().created_dirs)
         self.manifests = manifests_of(journal.run_dir)
+        self.unrestored = UnrestoredFiles(journal)
         self._pid = self.rank_pid or os.getpid()
         self._started_ns = time.time_ns()
         self._read = set[str]()
@@ -77,6 +80,7 @@ class FileObserver:
 
     def on_read(self, path: str) -> None:
         """Note that the program is about to open a file for reading."""
+        self.unrestored.on_read(path)
         if path in self._prepared:
             self._note_cache(path)
         elif launch_context.has_begun:
@@ -92,7 +96,8 @@ class FileObserver:
         self._processed.add(path)
 
     def on_absent(self, path: str) -> None:
-        """Note that the code before training has found nothing at a path."""
+        """Note that the program has found nothing at a path. Training is observed only if a file is unrestored."""
+        self.unrestored.on_absent(path)
         if len(self._looked_for) < MAX_REMEMBERED:
             self._looked_for.add(path)
 
@@ -106,6 +111,7 @@ class FileObserver:
 
     def on_create(self, path: str) -> None:
         """Note that the program is about to create or replace a file."""
+        self.unrestored.on_replacement(path)
         self._history.owned.add(path)
         if self._closed.pop(path, None):
             note(Finding(path, "closed", None))
@@ -242,10 +248,10 @@ class FileObserver:
     def _keep(self, paths: Iterable[str], is_deletion: bool) -> None:
         if not launch_context.plan.has_single_launcher:
             return
-        paths = [*paths]
+        namer = Namer(self._journal)
+        paths = [path for path in paths if not namer.is_excluded(path)]
         if not self._history.owned.issuperset(paths):
             self._history = self._journal.read()
-        namer = Namer(self._journal)
         manifests = self.manifests.all()
         is_returning = self.storage.is_returning
         area: Area = "arrived" if is_returning and self.storage.arrival_marker.exists() else "aside"

@@ -30,7 +30,7 @@ class RunFiles:
         models: The files with tensors.
         written: The files that it was seen to write on this disk.
         unordered: The files whose changes have no place among the checkpoints.
-        shared: The files that others write too, which are in none of the first three sets.
+        shared: The files that others write too, and the excluded paths. They are in none of the first three sets.
         others_dirs: The directories that other jobs use.
     """
 
@@ -51,10 +51,11 @@ class RunFiles:
         namer = Namer(journal)
 
         def names(paths: Collection[str]) -> set[str]:
-            return {*map(namer.name_of, paths)}
+            return {namer.name_of(path) for path in paths if not namer.is_excluded(path)}
 
         others_files, others_dirs = _paths_of_other_runs(journal, history)
         shared = names(history.shared | others_files | (history.logs - history.owned))
+        shared |= {namer.name_of(path) for path in journal.excluded if os.path.lexists(path)}
         candidates = history.owned - history.written_in_training - history.results  # the rest needs no look at the disk
         prepared = {path for path in candidates if is_prepared(path, history, version_of(path))}
         results = names(history.owned - prepared) - shared

@@ -18,7 +18,8 @@ from outlast.launch.outputs import trainer_checkpoints
 from outlast.launch.outputs.disk import describe_file
 from outlast.launch.outputs.input_files import input_files_of
 from outlast.launch.outputs.journal import Journal, note
-from outlast.launch.outputs.names import SHARED_MEMORY, parent_of, root_of, temporary_root
+from outlast.launch.outputs.names import SHARED_MEMORY, Namer, parent_of, root_of, temporary_root
+from outlast.launch.outputs.native_writes import native_writes
 from outlast.launch.outputs.records import Checkpoint, Delete, Directory, Finding, Preparation, Write, WriteKind
 from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.launch.outputs.restarts.observer import FileObserver, is_loader_worker, observer_of
@@ -110,7 +111,7 @@ def watch_outputs() -> None:
     input_files_of(journal)  # which notes the time
     if files := rank_files():
         for name in ("stat", "lstat"):  # neither has an audit event
-            files.until_arrival.enter_context(replaced(os, name, _noting_absence(getattr(os, name), observer)))
+            files.absence_watch.enter_context(replaced(os, name, _noting_absence(getattr(os, name), observer)))
     _install_hooks(journal)
 
 
@@ -126,8 +127,12 @@ def _install_hooks(journal: Journal) -> None:
         module, _, name = target.partition(":")
         when_imported(module, functools.partial(_wrap, name, record))
 
+    # The hook outlives this module's variables, which become None as the interpreter exits.
+    events = _EVENTS
+    is_finalizing = sys.is_finalizing
+
     def on_event(event: str, args: tuple[Any, ...]) -> None:
-        if event not in _EVENTS:
+        if event not in events or is_finalizing():
             return
         with suppress(Exception):  # as for a descriptor. An error here would make the script's own call fail
             if event == "outlast.output_dir":
@@ -214,6 +219,10 @@ def _record(event: str, path: str, args: tuple[Any, ...]) -> None:
         is_new = not (Path(path).is_dir() and any(Path(path).iterdir()))
         directory = Directory(path, "new" if is_new else "named", "", is_created, launch_context.has_begun)
         note(directory, may_be_forgotten=_is_unique(path))
+        if is_new:
+            native_writes.on_observed_write(path)
+        else:
+            native_writes.add_directory(path)
     elif event == "os.symlink":
         _note_write(path, replaces=not os.path.lexists(path))
     elif args[1] in (None, -1):  # otherwise the path is relative to a descriptor
@@ -323,6 +332,7 @@ def _note_write(path: str, kind: WriteKind = "file", replaces: bool = True) -> N
     write = Write(path, kind, launch_context.has_begun, replaces, is_unique=is_unique, is_owned=is_owned)
     note(write, may_be_forgotten=is_unique)
     if not is_unique:
+        native_writes.on_observed_write(path)
         trainer_checkpoints.on_write(path)
 
 
@@ -390,7 +400,9 @@ def _may_be_outlasts(directory: str) -> bool:
 
 
 def _belongs_to_system(journal: Journal, path: str) -> bool:
-    """Return whether a path is a device or compiled code, is in the store, or is outlast's own."""
+    """Return whether a path is a device or compiled code, is in the store, is excluded, or is outlast's own."""
+    if journal.excluded and Namer(journal).is_excluded(path):
+        return True
     if any(is_own_path(path, run_dir) for run_dir in _run_dirs()):
         return True
     devices = [] if root_of(path, [SHARED_MEMORY]) else ["/dev", "/proc", "/sys"]
