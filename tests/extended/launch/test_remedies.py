@@ -9,13 +9,13 @@ from forked import FRAMEWORKS, outlast
 from outlast.errors import EXIT_OK, EXIT_REFUSED
 
 TRAINER = """
-import sys, torch
+import random, sys, torch
 from transformers import Trainer, TrainingArguments
 
 class Model(torch.nn.Linear):
-    calls = iter(range(1000))
     def forward(self, x):
-        return {"loss": super().forward(x).square().mean() * (1 + ("impure" in sys.argv and next(self.calls)))}
+        noise = random.SystemRandom().random() if "impure" in sys.argv else 0  # from outside the program
+        return {"loss": super().forward(x).square().mean() * (1 + noise)}
 
 is_edited = "edited" in sys.argv
 torch.manual_seed(is_edited)
