@@ -181,6 +181,7 @@ def test_a_hidden_file_that_the_script_has_read_and_deleted_stays_on_the_host(tm
 def test_excluded_paths_are_neither_stored_nor_undone(tmp_path: Path) -> None:
     body = "append('out/kept/steps.txt', step); append('out/log.txt', step); torch.save(step, 'scratch.pt')"
     scenario = Scenario(tmp_path, loop("os.makedirs('out/kept', exist_ok=True)", body), has_store=True)
+    assert scenario.script.name == "train.py"  # the option applies to an unchanged script
     scenario.options.append("--checkpoint.exclude=out/kept,scratch.pt")
     scenario.kill_at(7)
     files = scenario.finish()
