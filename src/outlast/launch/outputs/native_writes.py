@@ -18,6 +18,7 @@ from outlast.launch.outputs.records import Finding
 from outlast.utils.files.directory_watch import DirectoryWatch
 from outlast.utils.files.open_files import file_id, files_open_for_writing, files_with_writers
 from outlast.utils.files.own_writes import own_writes
+from outlast.utils.user_sources import imported_user_files
 
 MAX_DIRECTORIES = 500
 """The number of directories that a rank watches. All of a user's processes together may get only 8,192 watches."""
@@ -47,7 +48,7 @@ class NativeWrites:
             self._watch = DirectoryWatch()
             self._pid = os.getpid()
         history = journal.read()
-        self._settled |= history.written
+        self._settled |= {*history.written, *map(str, imported_user_files())}  # a user may edit those meanwhile
         unwatched = {journal.run_dir, *history.new_dirs, *history.caches, *history.excluded, *journal.excluded}
         used = sorted({*history.named_dirs, *map(parent_of, history.written)} - unwatched)
         for directory in (

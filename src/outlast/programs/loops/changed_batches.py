@@ -27,11 +27,11 @@ from outlast.errors import UserError
 from outlast.programs.data.positions.iterator_positions import IteratorPositions
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.data.streams.state_encoding import encode_state
+from outlast.programs.effects.program_watch import ProgramWatch
 from outlast.programs.loops.cursor import Cursor
 from outlast.programs.loops.moments import read_rngs, write_rngs
 from outlast.programs.loops.position import Place
 from outlast.programs.loops.step_record import StepRecord
-from outlast.programs.state.tracking.snapshot import Snapshot
 from outlast.programs.state.tracking.tracker import StateTracker
 from outlast.utils.patching import assigned
 
@@ -87,7 +87,7 @@ class BatchChanges:
         self._loaders = loaders
         self._iterators = iterators
         self._num_passes = loaders.stored_passes_by_depth()
-        self._at_pass: Snapshot | None = None
+        self._at_pass: ProgramWatch | None = None
         self._is_extension = is_extension
         self._assigned_in_pass = set[str]()
         self._epoch_settings = set[str]()
@@ -103,12 +103,12 @@ class BatchChanges:
 
     def on_repeated_pass(self) -> None:
         """Note that the code between two loops is about to run again."""
-        self._at_pass = self._program.snapshot()
+        self._at_pass = ProgramWatch(self._program)
 
     def on_entry(self, moment: int) -> None:
         """Note that this code has run, given the number of the stored moment at its end."""
         assert self._at_pass
-        changes = self._program.changes(self._at_pass)
+        changes = self._at_pass.changes()
         self._at_pass = None
         self._assigned_in_pass |= {change.name for change in changes}
         # A number may also follow from the weights, which were others. A longer run has had the stored one.
