@@ -1,5 +1,6 @@
 """A program has one main process for its whole life: through a kill of the leader, it writes what it would alone."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -210,3 +211,15 @@ def test_a_large_value_that_is_out_of_reach_is_named(tmp_path: Path) -> None:
     assert best_step != 6 and handover["is_lost"], output
     status = outlast("status", "run", cwd=tmp_path).stdout
     assert all("only it had the latest best" in text for text in (output, status))
+
+
+def test_a_value_that_the_leader_changes_just_before_its_death_is_computed_again(tmp_path: Path) -> None:
+    dying = LOOP.replace("preempt(step - 1, run.is_leader)", "pass")
+    dying = dying.replace("journal.steps.append(int(step))", "journal.steps.append(int(step)), preempt(step, True)")
+    (tmp_path / "train.py").write_text(PRELUDE + dying)
+    (tmp_path / "preempt").touch()
+    options = "--run-dir=run", "--page=off", "--groups=2", "--fault_tolerance.min_replica_size=2"
+    done = outlast("launch", "train.py", *options, cwd=tmp_path)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0 and not (tmp_path / "preempt").exists() and "warning" not in output, output
+    assert json.loads((tmp_path / "journal.json").read_text())["steps"] == [*range(1, 13)], output

@@ -143,6 +143,11 @@ class MainProcess:
         return ""
 
     @property
+    def unreported(self) -> str:
+        """The values that the leader may have changed in the last commit, until this follower has its report."""
+        return ""
+
+    @property
     def lacks_values(self) -> bool:
         """Whether there are values among those."""
         return False

@@ -66,7 +66,8 @@ class ProtocolDriver:
         protocol = self.connection.protocol
         engine.reproducibility.note_nondeterminism(protocol.rules.nondeterminism, protocol.has_found_rounding)
         protocol.record_nondeterminism(engine.reproducibility.nondeterminism)
-        protocol.record_main_process(engine.workload.main_process.is_informed, engine.workload.main_process.lacks)
+        main_process = engine.workload.main_process
+        protocol.record_main_process(main_process.is_informed, main_process.lacks, main_process.unreported)
         try:
             self.effect = self._effects.send(self._result)
         except StopIteration:

@@ -41,16 +41,17 @@ def check_successor(
         rollbacks: The keys of the run's earlier rollbacks.
     """
     successor = choose_leader(active)
-    if successor.leads or not successor.lacks:
+    lacks = successor.lacks or successor.unreported
+    if successor.leads or not lacks:
         return None
     step = successor.step
     target = max(m.complete_step for m in active)
     if target >= step:
-        return Reload(step, successor.lacks)
+        return Reload(step, lacks)
     if not all(m.has_waited for m in active):
-        return AwaitLeader(f"the leader is absent, and only it has {successor.lacks}")
+        return AwaitLeader(f"the leader is absent, and only it has {lacks}")
     cost_s = (step - target) * typical_step_us(active) / 1e6
     if target == OUT_OF_REACH or target < max(m.changed_at for m in active) or cost_s > rules.max_rollback_s:
         return None
-    cause = f"{LOST_LEADER} after step {step}, and only it had {successor.lacks}"
-    return Reload(target, successor.lacks, rollback_key(cause, len(rollbacks)))
+    cause = f"{LOST_LEADER} after step {step}, and only it had {lacks}"
+    return Reload(target, lacks, rollback_key(cause, len(rollbacks)))

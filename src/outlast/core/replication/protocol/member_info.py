@@ -13,7 +13,7 @@ from outlast.core.replication.protocol.division.piece_costs import SplitInfo
 from outlast.core.replication.protocol.effects import Participant
 from outlast.core.replication.protocol.links.measurements import PayloadSizes
 
-PROTOCOL_VERSION = 20  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 21  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
 OUT_OF_REACH = -1  # the step of a checkpoint if a group can't return to any, not even to the beginning
 BUCKET = "bucket"  # the key of `MemberInfo.unreachable` that stands for the bucket through which groups exchange rounds
@@ -147,6 +147,7 @@ class MemberInfo:
         leads: Whether it was the leader of its last attempt, and hasn't fallen behind or been left out since.
         is_informed: Whether it has the main process's report of this step, or has loaded this step's checkpoint.
         lacks: What only the main process has, according to the last report that it has seen.
+        unreported: The main process's values if it awaits this step's report, which may have changed them.
         complete_step: The step of the newest complete checkpoint that it has found since the leader is absent.
         has_waited: Whether it has waited long enough for that leader.
     """
@@ -221,6 +222,7 @@ class MemberInfo:
     leads: Annotated[bool, wire.BOOL] = False
     is_informed: Annotated[bool, wire.BOOL] = False
     lacks: Annotated[str, wire.STR] = ""
+    unreported: Annotated[str, wire.STR] = ""
     complete_step: Annotated[int, wire.clamped(OUT_OF_REACH, 1 << 50)] = OUT_OF_REACH
     has_waited: Annotated[bool, wire.BOOL] = False
 

@@ -155,6 +155,7 @@ class StepStateMachine:
     leads: bool = False
     is_informed: bool = False
     lacks: str = ""
+    unreported: str = ""
     complete_step: int = OUT_OF_REACH
     has_waited: bool = False
 
@@ -321,9 +322,10 @@ class StepStateMachine:
         elif isinstance(decision, Verify) and decision.is_leader_leaving:
             self.has_notice = True
 
-    def record_main_process(self, is_informed: bool, lacks: str) -> None:
+    def record_main_process(self, is_informed: bool, lacks: str, unreported: str = "") -> None:
         """Record what this group knows of the main process. What it has learned in a heal holds until it knows more."""
         self.is_informed = is_informed
+        self.unreported = unreported
         if is_informed or lacks:
             self.lacks = lacks
 

@@ -72,6 +72,12 @@ class ScriptMainProcess(MainProcess):
         return " and ".join(filter(None, [summarize(self._values.lacking), self._files]))
 
     @property
+    def unreported(self) -> str:
+        if self._values.is_current or not self._is_synchronous:  # rounds can't return to a checkpoint
+            return ""
+        return summarize(self._values.names())
+
+    @property
     def lacks_values(self) -> bool:
         return bool(self._values.lacking)
 

@@ -78,8 +78,8 @@ class LeaderMetrics:
             monitored: The names of the metrics by which the trainer makes decisions, and that must exist by now.
 
         Raises:
-            StorageError: The leader was lost with such a metric, or with other weights than this process has, so the
-                evaluation has to be repeated after a restart.
+            StorageError: The leader was lost with such a metric, with one that it has sent before, or with other
+                weights than this process has, so the evaluation has to be repeated after a restart.
             UserError: A replay, which has no main process, lacks such a metric.
         """
         theirs = self.from_main_process(label, metrics)
@@ -92,7 +92,8 @@ class LeaderMetrics:
                 "the leader was lost during an evaluation of weights that only it may have had: this group restarts. "
                 "To train on in such a case, keep those weights, such as an average, in every process"
             )
-        needed = ", ".join(sorted({*monitored} - metrics.keys()))
+        expected = {*monitored, *self.received} if self._is_main_lost else {*monitored}
+        needed = ", ".join(sorted(expected - metrics.keys()))
         if needed and self._loop.engine.is_replay:
             raise UserError(
                 f"the evaluation in step {self._sequence.current} lacks {needed}, and a replay has no main process to "
@@ -103,11 +104,6 @@ class LeaderMetrics:
             raise StorageError(
                 f"the leader was lost before it sent {needed}, which this process's evaluation lacks: this group "
                 "restarts. To train on in such a case, compute the metric in every process"
-            )
-        if self._is_main_lost and (lost := sorted(self.received - metrics.keys())):
-            self._loop.log_once(
-                f"warning: the leader was lost before it sent {', '.join(lost)}, which only the main process computes, "
-                f"so the evaluation in step {self._sequence.current} lacks that"
             )
         return {}
 

@@ -60,6 +60,13 @@ def test_followers_wait_for_a_leader_that_has_something_alone():
     assert all(isinstance(each, AwaitLeader) for each in lacking(complete_step=4).values())
 
 
+def test_a_leader_that_is_lost_before_its_report_takes_the_run_back_to_a_checkpoint():
+    follower = make_member(B, 5, unreported="best", complete_step=4, has_waited=True)
+    (decision,) = decide_all([follower]).values()
+    assert isinstance(decision, Reload) and (decision.step, decision.lacks) == (4, "best")
+    assert leaders(decide_all([make_member(A, 5, leads=True, is_informed=True), follower])) == {A}
+
+
 def test_the_checkpoint_of_the_current_step_ends_the_wait_and_discards_nothing():
     assert set(lacking(complete_step=5).values()) == {Reload(5, "best")}
 
