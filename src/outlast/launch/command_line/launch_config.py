@@ -33,7 +33,7 @@ class LaunchConfig:
     new one, runs/NAME-TIME."""
     with_others: bool = False
     """Train across hosts: join every other `outlast launch --with-others` that has the same --run-dir on a shared file
-    system or, without --run-dir, the same --checkpoint.store and OUTLAST_TOKEN. Hosts may come and go at any time."""
+    system, or the same --checkpoint.store and OUTLAST_TOKEN. Hosts may come and go at any time."""
     lighthouse: str = ""
     """Train across hosts without a shared file system: HOST:PORT or http(s):// URL of an `outlast lighthouse`. All
     launchers with the same lighthouse and OUTLAST_TOKEN train one run."""

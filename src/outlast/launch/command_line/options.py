@@ -19,6 +19,7 @@ from outlast.config.context.placement import (
     StandaloneLighthouse,
 )
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
+from outlast.config.lighthouse_endpoint import job_token
 from outlast.config.sources.conflicts import log_conflicts
 from outlast.config.sources.parser import Sources
 from outlast.config.sources.precedence import Decision, Origin
@@ -207,14 +208,14 @@ def build_options(sources: Sources, front_end: LauncherFrontEnd) -> LaunchOption
     url = "" if _counts_all_groups(parsed) else _check_multi_host(parsed, run_dir, groups)
     page = "" if parsed.page == "off" else parsed.page
     parse_address(page or DEFAULT_ADDRESS)
-    placement = _choose_placement(parsed, url, decision)
+    placement = _choose_placement(parsed, url, decision, run_dir)
     alerts = resolve_destinations(parsed.alerts)
     log_conflicts(decision, has_launcher=True)
     _warn_of_stray_characters()
     if isinstance(placement, SharedDirectory) and nodes == 1 and config.checkpoint.store:
         logger.info(
-            f"outlast launch: notice: hosts find each other in {run_dir}, so each trains alone unless they "
-            "share that directory; to use checkpoint.store for that, give no run directory"
+            f"outlast launch: notice: hosts find each other in {run_dir}, so they must share that directory; "
+            "to use checkpoint.store for that, set OUTLAST_TOKEN, and start with another run directory"
         )
     return LaunchOptions(
         front_end,
@@ -331,16 +332,20 @@ def _build_config(parsed: _Parsed, settings_class: type[Settings], group_size: i
     return settings_class(**sections)
 
 
-def _choose_placement(parsed: _Parsed, lighthouse: str, decision: Decision) -> Placement:
+def _choose_placement(parsed: _Parsed, lighthouse: str, decision: Decision, run_dir: str) -> Placement:
     """Return the placement that validated options describe. `lighthouse` is the URL of `--lighthouse`, or empty."""
     names_run_dir = any(decision.explicit_values.get(key) for key in ("run_dir", "job.run_dir"))
     if parsed.ray:
         return RayCluster(shares_run_dir=names_run_dir or not parsed.checkpoint.store)
     if lighthouse:
         return StandaloneLighthouse(lighthouse)
-    if parsed.with_others or parsed.nodes_per_group > 1:
+    if parsed.nodes_per_group > 1:
         return SharedDirectory() if names_run_dir else SharedStore()
-    return Local()
+    if not parsed.with_others:
+        return Local()
+    # Hosts may not share a directory although they give it one name, but they all reach the store.
+    can_use_store = bool(parsed.checkpoint.store and job_token()) and not DirectoryFiles(Path(run_dir)).is_in_use()
+    return SharedStore() if can_use_store or not names_run_dir else SharedDirectory()
 
 
 def _needed_groups(data_parallel: int, ranks: int) -> int:

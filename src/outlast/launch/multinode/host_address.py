@@ -101,7 +101,11 @@ def _with_provider_ports(options: LaunchOptions, mapped: ProviderPorts) -> Launc
 
 
 def network_warnings(options: LaunchOptions, host: str, token: str) -> list[str]:
-    """Return what is unsafe, or won't work, at this host's address and with its ports."""
+    """Return what is unsafe, or won't work, at this host's address and with its ports.
+
+    Raises:
+        ConfigError: The address is public, and there is no token.
+    """
     ft = options.config.fault_tolerance
     public_host = ft.public_host or (host if is_global(host) else "")
     feature = _needs_private_network(options)
@@ -113,10 +117,13 @@ def network_warnings(options: LaunchOptions, host: str, token: str) -> list[str]
         )
     if public_host and len(token) < MIN_TOKEN_CHARS:
         problem = f"has only {pluralize(len(token), 'character')}" if token else "is not set"
-        warnings.append(
+        message = (
             f"{public_host} is a public address, and OUTLAST_TOKEN {problem}: expected at least {MIN_TOKEN_CHARS} "
             "random characters, to keep strangers out; create a token with `openssl rand -hex 16`"
         )
+        if not token:  # whoever reaches the lighthouse could fetch the training state
+            raise ConfigError(message)
+        warnings.append(message)
     used = ephemeral_ports()
     if feature and ft.ports and not set(used) <= set(ft.ports):
         warnings.append(

@@ -94,6 +94,10 @@ class DirectoryFiles:
         self._dir = run_dir / "machines"
         self.location = str(self._dir)
 
+    def is_in_use(self) -> bool:
+        """Return whether hosts have met here before, so that later ones must come here too."""
+        return (self._dir / "token").exists()
+
     def open(self) -> str:
         self.create("token", secrets.token_hex(16))
         return self.read("token")

@@ -37,7 +37,7 @@ POOL_EXPIRY_READS = 3
 REQUEST_TIMEOUT_S = 15.0
 RELEASE_TIMEOUT_S = 2.0
 _MAX_BYTES = 4096
-_REMEDY = "to train together, start every host with --with-others, and with --run-dir only if all share that directory"
+_REMEDY = "to train together, start every host with --with-others and the same OUTLAST_TOKEN"
 
 
 @dataclass(frozen=True)

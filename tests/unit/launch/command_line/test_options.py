@@ -12,6 +12,7 @@ from outlast.config import kept_toml
 from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule
 from outlast.launch.command_line.options import group_config, read_join_options, threads_per_rank
+from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.script import launch_command
 from outlast.trainer.commands.launch import read_options
 from outlast.trainer.config import Config, load_config
@@ -152,3 +153,17 @@ def test_a_host_that_joins_ignores_the_stored_addresses_of_another(tmp_path: Pat
     (tmp_path / "config.toml").write_text('[fault_tolerance]\nhost = "192.0.2.77"\nlighthouse = "http://127.0.0.1:1"\n')
     settings = read_options([f"--run-dir={tmp_path}", flag]).config.fault_tolerance
     assert (settings.host, settings.lighthouse) == (Config().fault_tolerance.host, "")
+
+
+def test_hosts_with_a_token_meet_in_their_store_unless_others_have_met_in_the_run_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    args = ["--with-others", f"--run-dir={tmp_path / 'run'}", f"--checkpoint.store={tmp_path / 'store'}"]
+    monkeypatch.delenv("OUTLAST_TOKEN", raising=False)
+    assert not read_options(args).uses_store
+    monkeypatch.setenv("OUTLAST_TOKEN", "a" * 32)
+    assert read_options(args).uses_store
+    assert not read_options(args[:2]).uses_store
+    (tmp_path / "run" / "machines").mkdir(parents=True)
+    DirectoryFiles(tmp_path / "run").open()
+    assert not read_options(args).uses_store

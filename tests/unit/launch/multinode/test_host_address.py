@@ -129,7 +129,7 @@ def test_a_rank_and_the_lighthouse_each_have_their_port_and_too_few_are_rejected
         ("", "11.0.0.1", "x" * 16, ""),
         ("process_group=nccl", "10.0.0.1", "short", ""),
         ("", "11.0.0.1", "short", "has only 5 characters"),
-        ("public_address=host", "10.0.0.1", "", "OUTLAST_TOKEN is not set"),
+        ("", "10.0.0.1", "", ""),
         ("public_address=host process_group=nccl", "10.0.0.1", "x" * 16, "needs a private network"),
         ("port_range=3000-3009 process_group=nccl", "10.0.0.1", "short", "also listens on the ports"),
     ],
@@ -137,6 +137,12 @@ def test_a_rank_and_the_lighthouse_each_have_their_port_and_too_few_are_rejected
 def test_warnings(settings, host, token, expected) -> None:
     warnings = network_warnings(options_with(settings), host, token)
     assert len(warnings) == bool(expected) and all(expected in warning for warning in warnings)
+
+
+@pytest.mark.parametrize(("settings", "host"), [("", "11.0.0.1"), ("public_address=host", "10.0.0.1")])
+def test_a_public_address_needs_a_token(settings, host) -> None:
+    with pytest.raises(ConfigError, match="OUTLAST_TOKEN is not set"):
+        network_warnings(options_with(settings), host, "")
 
 
 @pytest.mark.parametrize(
