@@ -125,9 +125,10 @@ class FaultToleranceSettings:
     """
     fragment_sync_delay: int = semi_sync(0)
     """Inner steps that overlap with a fragment's asynchronous synchronization (τ in Streaming DiLoCo)."""
-    fragment_update_alpha: float = semi_sync(0.0)
+    fragment_update_alpha: float | None = semi_sync(None)
     """Weight of a group's local parameters when they are mixed with a synchronized fragment (α in Streaming DiLoCo). 0:
-    replace the local parameters, which discards their updates during `fragment_sync_delay`.
+    replace the local parameters, which discards their updates during `fragment_sync_delay`. Default: 0.5 with such a
+    delay, and otherwise 0.
     """
     should_quantize: bool = semi_sync(False)
     """Quantize the updates that groups send; `codec` selects the format."""
@@ -187,9 +188,16 @@ class FaultToleranceSettings:
         return self.sync_steps // self.num_fragments
 
     @property
+    def update_alpha(self) -> float:
+        """The value of `fragment_update_alpha`, or its default."""
+        if self.fragment_update_alpha is not None:
+            return self.fragment_update_alpha
+        return 0.5 if self.fragment_sync_delay else 0.0
+
+    @property
     def discards_delayed_steps(self) -> bool:
         """Whether a synchronized fragment overwrites the updates that it received while it was being exchanged."""
-        return self.fragment_sync_delay > 0 and not self.fragment_update_alpha
+        return self.fragment_sync_delay > 0 and not self.update_alpha
 
     def share_of(self, microbatches: int) -> int:
         """Return how many of a step's microbatches an optimizer step has: all, or one semi-synchronous group's."""

@@ -119,7 +119,7 @@ def test_a_run_with_model_pruning_is_not_resumed(tmp_path: Path, capsys: pytest.
     assert "ModelPruning keeps state" in capsys.readouterr().err
 
 
-def test_a_skipped_step_shows_zeros_to_hooks_and_clipping(tmp_path: Path) -> None:
+def test_a_gradient_that_isnt_finite_reaches_hooks_and_clipping_but_not_the_optimizer(tmp_path: Path) -> None:
     class Overflows(Plain):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return super().training_step(batch, batch_idx) * (torch.inf if batch_idx == 1 else 1)
@@ -129,7 +129,7 @@ def test_a_skipped_step_shows_zeros_to_hooks_and_clipping(tmp_path: Path) -> Non
 
     train = partial(fit, Overflows, tmp_path, 1, gradient_clip_val=0.1, gradient_clip_algorithm="value")
     found, expected = outcome(train(max_steps=2)), train(plain, max_steps=1).lightning_module.state_dict()
-    assert found["norm"] == 0
+    assert not found["norm"].isfinite()
     assert_same({name: found[name] for name in expected}, expected, rtol=1e-4)
 
 

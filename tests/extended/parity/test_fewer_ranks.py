@@ -7,7 +7,7 @@ import torch
 from forked import ForkServer
 from paths import PROGRAMS_DIR
 
-from outlast.errors import EXIT_OK
+from outlast.errors import EXIT_OK, EXIT_REFUSED
 from tests.system.parity.test_ddp_parity import server as server
 
 SCRIPT = PROGRAMS_DIR / "gathering.py"
@@ -18,17 +18,17 @@ def place_of(comment: str) -> str:
     return f"{SCRIPT.name}:{next(number for number, line in enumerate(lines, 1) if line.endswith(comment))}"
 
 
-def launch(server: ForkServer, directory: Path, program: str, *flags: str) -> list[str]:
+def launch(server: ForkServer, directory: Path, program: str, *flags: str, exit_code: int = EXIT_OK) -> list[str]:
     """Launch a program with `--data-parallel 2`, and return the lines of its output."""
     directory.mkdir()
     words = ["-m", "outlast.cli", "launch", SCRIPT, "--run-dir=run", "--page=off", "--data-parallel=2", *flags]
     code, text = server.run(directory, [*words, "--", program])
-    assert code == EXIT_OK, text[-5000:]
+    assert code == exit_code, text[-5000:]
     return text.splitlines()
 
 
 def test_a_ported_loop_is_told_of_each_difference_once(server: ForkServer, tmp_path: Path) -> None:
-    lines = launch(server, tmp_path / "groups", "loop")
+    lines = launch(server, tmp_path / "groups", "loop", "--allow-change=parity")
     rate, batch, count, total = (line for line in lines if "unlike under DDP" in line)
     assert f"{place_of('scales the rate')} reads get_world_size" in rate
     assert f"{place_of('counts the samples')} calls all_reduce" in count and "--ranks-per-group 2" in count
@@ -44,10 +44,10 @@ def test_a_prepared_scheduler_is_named(server: ForkServer, tmp_path: Path) -> No
     assert "a prepared scheduler" in warning
 
 
-def test_a_trainers_gather_is_named_and_matches_ddp_in_one_group(server: ForkServer, tmp_path: Path) -> None:
-    (warning,) = (line for line in launch(server, tmp_path / "groups", "trainer") if "warning:" in line)
-    assert f"{place_of('counts the tokens')} calls gather" in warning
-    advice = warning.partition(": pass ")[2].partition(",")[0].replace(" and ", " ").split()
+def test_a_trainers_gather_is_rejected_and_matches_ddp_in_one_group(server: ForkServer, tmp_path: Path) -> None:
+    lines = launch(server, tmp_path / "groups", "trainer", exit_code=EXIT_REFUSED)
+    error = next(line for line in lines if f"{place_of('counts the tokens')} calls gather" in line)
+    advice = error.partition(": pass ")[2].partition(",")[0].replace(" and ", " ").split()
 
     faults = ("--groups=2", "--fault_tolerance.min_replica_size=2", "--chaos=kill g0 at step 3")
     lines = launch(server, tmp_path / "ranks", "trainer", *advice, *faults)
@@ -59,7 +59,15 @@ def test_a_trainers_gather_is_named_and_matches_ddp_in_one_group(server: ForkSer
 
 
 def test_a_rehearsal_compares_with_the_original_on_real_ranks(server: ForkServer, tmp_path: Path) -> None:
-    flags = ["--original", SCRIPT, "--data-parallel=2", "--steps=6", "--whole-epochs", "--json"]
+    flags = [
+        "--original",
+        SCRIPT,
+        "--data-parallel=2",
+        "--steps=6",
+        "--whole-epochs",
+        "--json",
+        "--allow-change=parity",
+    ]
     code, text = server.run(tmp_path, ["-m", "outlast.cli", "rehearse", SCRIPT, *flags, "--", "trainer"])
     report = json.loads(text[text.index("{\n") :])
     assert code != EXIT_OK and report["original"]["verdict"] == "different", text[-5000:]

@@ -169,6 +169,35 @@ def test_clipping_inside_training_step_warns(tmp_path: Path, capfd: Any) -> None
     assert capfd.readouterr().out.count("Clipping.training_step changes gradients after backward") == 1
 
 
+def test_a_gradient_that_a_callback_repairs_is_applied(tmp_path: Path) -> None:
+    def repair(model: Any, **_: Any) -> None:
+        for p in model.parameters():
+            p.grad.nan_to_num_(nan=1.0)
+
+    def build(name: str) -> Any:
+        trainer = make(tmp_path / name, max_steps=3)
+        next(trainer.model.parameters()).register_hook(lambda grad: grad * math.nan)
+        trainer.add_callback(on("on_pre_optimizer_step", repair))
+        return trainer
+
+    (plain := build("plain")).train()
+    (found := survive(build("found"), exact=False)).train()
+    assert_weights(found, plain)
+
+
+def test_a_trainer_that_changes_its_batches_while_it_counts_them_is_rejected(tmp_path: Path, capfd: Any) -> None:
+    class Doubling(Trainer):
+        def get_batch_samples(self, *args: Any) -> Any:
+            batches, count = super().get_batch_samples(*args)
+            return [{name: t * factor for name, t in batch.items()} for batch in batches], count
+
+    factor = 2
+    assert exit_code(survive(make(tmp_path / "changes", cls=Doubling, max_steps=2))) == EXIT_REFUSED
+    assert "get_batch_samples changes the batches" in capfd.readouterr().err
+    factor = 1
+    survive(make(tmp_path / "copies", cls=Doubling, max_steps=2)).train()
+
+
 def test_an_accelerator_that_accumulates_trains_as_plain_pytorch(tmp_path: Path, capfd: Any) -> None:
     def program() -> tuple[Any, Any, Any]:
         torch.manual_seed(0)

@@ -223,3 +223,21 @@ def test_groups_with_a_kill_match_one_process(tmp_path: Path, name: str, k: int)
     assert (tmp_path / "groups/code").read_text() == "0" and "Traceback" not in output, output
     assert [*(tmp_path / "groups").glob("*:reduced")], "a group was killed"
     assert_same(torch.load(tmp_path / "groups/outcome.pt"), outcome(fit(PROGRAMS[name], tmp_path / "alone", k)))
+
+
+@pytest.mark.parametrize("k", by_check([2], release=[1]))
+def test_a_gradient_that_a_hook_repairs_is_applied(tmp_path: Path, k: int) -> None:
+    class Repairs(Plain):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            penalty = self.head.bias.sum() * (torch.nan if batch_idx in (0, 3) else 0.0)
+            return super().training_step(batch, batch_idx) + penalty
+
+        def on_before_optimizer_step(self, optimizer: Any) -> None:
+            for p in self.parameters():
+                cast(Any, p.grad).nan_to_num_()
+
+    found, expected = (
+        fit(Repairs, tmp_path, k, wrap, max_epochs=1).lightning_module.state_dict()
+        for wrap in (partial(survive, exact=False), plain)
+    )
+    torch.testing.assert_close(found, expected)

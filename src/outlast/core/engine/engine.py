@@ -420,7 +420,7 @@ class Engine:
             step=self.step + 1,
             loss=totals.loss,
             lr=lr,
-            grad_norm=None if skipped else grad_norm,
+            grad_norm=None if skipped or not math.isfinite(grad_norm) else grad_norm,
             tokens=totals.tokens,
             data=f"{totals.data:012x}",
             samples=[first_sample, first_sample + spec.microbatches * spec.microbatch_samples],

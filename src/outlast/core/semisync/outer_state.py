@@ -418,7 +418,7 @@ class OuterState:
         The model's parameters get the new outer weights, mixed with a fraction `fragment_update_alpha` of their own.
         """
         self._refresh_inner_weights()
-        alpha = self._settings.fragment_update_alpha
+        alpha = self._settings.update_alpha
         for name, received in self._received(update):
             outer = self.weights[name]
             inner = self.inner_weights[name]

@@ -19,7 +19,7 @@ def startup_lines(outer: OuterState, settings: FaultToleranceSettings) -> Iterat
         yield from _describe_sparseloco(outer, settings.density)
     if settings.discards_delayed_steps:
         yield (
-            f"warning: fault_tolerance.fragment_sync_delay = {settings.fragment_sync_delay} with "
+            f"notice: fault_tolerance.fragment_sync_delay = {settings.fragment_sync_delay} with "
             f"fragment_update_alpha = 0 discards the updates of {settings.fragment_sync_delay} of every "
             f"{settings.sync_steps} inner steps, as torchft does; set fragment_update_alpha = 0.5 to mix them in"
         )

@@ -52,7 +52,7 @@ class AcceleratorHooks:
         step = self._steps.current
         if norm_type != 2 or step is None or not step.settled:
             return self._original_clip(parameters, max_norm, norm_type)
-        if step.skipped or (self._is_semi_sync and not step.weight):
+        if (step.skipped and not step.is_repairable) or (self._is_semi_sync and not step.weight):
             return torch.tensor(step.grad_norm, device="cpu")
         if not self._run.is_exact:
             return full_tensor(self._original_clip(parameters, max_norm, norm_type))

@@ -125,8 +125,8 @@ class MicrobatchReader:
         """Return the trainer's `num_items_in_batch` for some batches on their device."""
         returned, items = self._original.get_batch_samples(iter(batches), len(batches), self._trainer.args.device)
         if [*map(id, returned)] != [*map(id, batches)] and hash_batch([*returned]) != hash_batch(batches):
-            self._run.notify(
-                f"warning: {type(self._trainer).__name__}.get_batch_samples changes the batches, but only its count of "
+            self._run.reject_difference(
+                f"{type(self._trainer).__name__}.get_batch_samples changes the batches, but only its count of "
                 "their items is used: change them in the data collator or in training_step"
             )
         return items

@@ -10,15 +10,14 @@ from outlast.config.context.launch_context import launch_context
 from outlast.core.parallel import Ranks
 from outlast.errors import ConfigError
 from outlast.frameworks.subclasses import is_from
-from outlast.utils.messages.log import logger
-from outlast.utils.messages.startup_notices import StartupNotice
+from outlast.programs.api.checks.collectives import reject_difference
 from outlast.utils.processes.rank_env import RankEnv
 
 _LIBRARY = "sentence_transformers"
 
 
 def check_supported(trainer: Any) -> None:
-    """Reject a loss that takes negatives from the group's other ranks, and warn if it would from DDP's."""
+    """Reject a loss that takes negatives from other ranks, whether those are the group's or only DDP's."""
     if not is_from(trainer, _LIBRARY):
         return
     losses = trainer.loss.values() if isinstance(trainer.loss, Mapping) else [trainer.loss]
@@ -32,10 +31,7 @@ def check_supported(trainer: Any) -> None:
             f"batches: expected independent microbatches; {remedy}"
         )
     if (launch_context.ddp_ranks or 1) > 1:
-        message = (
-            f"warning: unlike under DDP, gather_across_devices=True gathers no negatives from other ranks: {remedy}"
-        )
-        logger.warning(StartupNotice("fewer_ranks", message))
+        reject_difference(f"gather_across_devices=True gathers no negatives from other ranks: {remedy}")
 
 
 class EvaluatorMetrics:

@@ -14,9 +14,8 @@ from outlast.core.run_dir.run_identity import PADDING
 from outlast.errors import ConfigError
 from outlast.frameworks.rejection import reject_unsupported
 from outlast.frameworks.subclasses import is_from, user_attributes
+from outlast.programs.api.checks.collectives import describe_remedy, reject_difference
 from outlast.utils.batch_multiplier import batch_multiplier
-from outlast.utils.messages.log import logger
-from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.patching import assigned, replaced
 from outlast.utils.tested_versions import NEWEST_TESTED, warn_if_untested
 
@@ -53,11 +52,9 @@ def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> N
     warn_if_untested("trl", getattr(sys.modules.get("trl"), "__version__", ""))
     reject_unsupported(trainer, _unsupported_settings(trainer))
     if getattr(trainer, "calculate_KL", False) and (launch_context.ddp_ranks or 1) > 1:
-        message = (
-            f"warning: unlike under DDP, {name} estimates its KL term from one rank's batch instead of all: use "
-            "--data-parallel 1 with the combined batch size"
+        reject_difference(
+            f"{name} estimates its KL term from one rank's batch instead of all: {describe_remedy(False)}"
         )
-        logger.warning(StartupNotice("fewer_ranks", message))
 
 
 def _check_private_attributes(trainer: Any) -> None:

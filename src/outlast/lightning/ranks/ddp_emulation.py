@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from outlast.config.context.training_context import TrainingContext
-from outlast.lightning.ranks.ddp_ranks import describe_differences, honoring_sync_dist, reducing_turns
+from outlast.lightning.ranks.ddp_ranks import check_differences, honoring_sync_dist, reducing_turns
 from outlast.lightning.ranks.multiplied_batches import device_multiplier
 from outlast.lightning.ranks.rank_attributes import RankAttributes
 from outlast.lightning.ranks.rank_hooks import RankHooks
@@ -14,7 +14,6 @@ from outlast.lightning.ranks.rank_setup import why_no_rank_loop
 from outlast.lightning.ranks.rank_strategy import has_rank_loop, num_loop_ranks
 from outlast.lightning.step.context import FitContext
 from outlast.lightning.step.rank_effects import RankLoop
-from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.patching import replaced
 
 
@@ -49,6 +48,5 @@ def emulate_ddp(
     else:
         return None
     cleanup.enter_context(honoring_sync_dist(trainer))
-    for text in describe_differences(trainer, context.data.loaders):
-        context.run.notify(StartupNotice("fewer_ranks", f"warning: unlike under DDP, {text}"))
+    check_differences(trainer, context.data.loaders)
     return rank_loop

@@ -23,9 +23,8 @@ from torch.utils.data import (
 
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for
+from outlast.programs.api.checks.collectives import describe_remedy, reject_difference, warn_of_difference
 from outlast.programs.effects.compilation import run_eagerly
-from outlast.utils.messages.log import logger
-from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.patching import replaced
 
 _UNDIVIDED_SAMPLERS = (RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
@@ -44,24 +43,22 @@ def with_distributed_sampler(trainer: Any, loader: Any, seed: int, num_shards: i
     try:
         return connector._update_dataloader(loader, sampler)
     except (TypeError, connector.MisconfigurationException):  # DDP would fail
-        message = (
-            f"warning: unlike under DDP, {type(loader).__name__} isn't shuffled, because Lightning can't replace its "
-            "sampler"
-        )
-        logger.warning(StartupNotice("fewer_ranks", message))
+        warn_of_difference(f"{type(loader).__name__} isn't shuffled, because Lightning can't replace its sampler")
         return loader
 
 
-def describe_differences(trainer: Any, loaders: Sequence[Any]) -> Iterator[str]:
-    """Yield a clause for each setting of a trainer that doesn't have the effect it has under DDP."""
+def check_differences(trainer: Any, loaders: Sequence[Any]) -> None:
+    """Reject or name each setting of a trainer that doesn't have the effect it has under DDP."""
     has_batch_norm = any(isinstance(layer, _BatchNorm) for layer in trainer.lightning_module.modules())
     if has_batch_norm and trainer._accelerator_connector._layer_sync:
-        yield "sync_batchnorm has no effect: use --data-parallel 1 with the combined batch size"
+        reject_difference(f"sync_batchnorm has no effect: {describe_remedy(False)}")
     is_undivided = not trainer._accelerator_connector.use_distributed_sampler and any(
         isinstance(loader, DataLoader) and isinstance(loader.sampler, _UNDIVIDED_SAMPLERS) for loader in loaders
     )
     if is_undivided:
-        yield "use_distributed_sampler=False doesn't make each rank read all samples: an epoch has each sample once"
+        warn_of_difference(
+            "use_distributed_sampler=False doesn't make each rank read all samples: an epoch has each sample once"
+        )
 
 
 def deal_to_turns(batches: list[Any], num_turns: int) -> list[Any]:

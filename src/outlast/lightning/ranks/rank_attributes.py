@@ -6,7 +6,7 @@ from typing import Any
 from torch import Tensor
 
 from outlast.lightning.ranks.ddp_ranks import is_synced
-from outlast.programs.api.checks.collectives import warn_of_difference
+from outlast.programs.api.checks.collectives import reject_difference, warn_of_difference
 from outlast.programs.data.batch_contents import hash_batch
 from outlast.programs.effects.batch_watch import BatchWatcher
 from outlast.programs.effects.compilation import run_eagerly
@@ -50,12 +50,12 @@ class RankAttributes:
         self._example = self._example or next(map(describe, paths), "")
 
     def check_loss(self, changes_loss: Callable[[list[Write]], bool]) -> None:
-        """Warn if rank 1's next batch has another loss with its own values, unless a hook reset them."""
+        """Reject the module if rank 1's next batch has another loss with its own values, unless a hook reset them."""
         assignments = [each for each, own in self._differing if own == self._hash(each)]
         self._differing = []
         if assignments and changes_loss(assignments):
             names = " or ".join(describe(each.path) for each in assignments)
-            warn_of_difference(
+            reject_difference(
                 f"the loss depends on {names}, of which every rank's next batch sees rank 0's value: to carry it from "
                 "batch to batch, use --data-parallel 1"
             )

@@ -22,7 +22,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from torch import Tensor
 
 from outlast.lightning.internals import Mixin
-from outlast.programs.api.checks.collectives import program_caller, warn_of_difference
+from outlast.programs.api.checks.collectives import program_caller, report_collective, warn_of_difference
 from outlast.utils.patching import replaced
 
 WORLD_SIZE = "world_size"
@@ -105,7 +105,7 @@ class RankStrategy(ABC, Mixin):
     # Collectives -------------------------------------------------------------------------------------
 
     def begin_collective(self, name: str, place: str) -> int:
-        """Warn that the program combines the ranks' values, and return how many ranks the result has to cover.
+        """Report that the program combines the ranks' values, and return how many ranks the result has to cover.
 
         Copies of a batch would be poor negatives, so a batch sees one rank from here on, unless it has seen more.
 
@@ -117,11 +117,8 @@ class RankStrategy(ABC, Mixin):
             self.has_batch_collective = True
             if not self.batch_reads:
                 self.shown_size = 1
-            if place:  # `LightningModule.all_gather` has had this warning
-                warn_of_difference(
-                    f"{place} calls {name} in a microbatch, but that collective doesn't reach the {self.num_ranks} "
-                    "ranks that DDP would have: use --data-parallel 1 with the combined batch size"
-                )
+            if place:  # `LightningModule.all_gather` has been reported
+                report_collective(place, name)
         elif self.shown_size:
             warn_of_difference(
                 f"{place or self.lightning_module._current_fx_name} calls {name}, which takes the caller's value for "

@@ -82,8 +82,8 @@ class DependencyDetector:
         """Return whether the step's first dependency shows before batch `i`, which a hook may have edited."""
         self._leave_hooks()
         if is_edited and self._span.leased:
-            self._context.run.notify(
-                "warning: on_train_batch_start changes the batch, but semi-synchronous groups train on batches that "
+            self._context.run.reject_difference(
+                "on_train_batch_start changes the batch, but semi-synchronous groups train on batches that "
                 "it doesn't see: change the batch in on_after_batch_transfer or training_step"
             )
         if not self._is_watching or self.found or not (i or is_edited):

@@ -71,7 +71,8 @@ class StepGradients:
 
     def discard_if_skipped(self) -> None:
         """Remove the gradient of a finished step whose update the run skips."""
-        self._is_skipped = bool(self._state.step.skipped and self._state.plan.num_shared)
+        step = self._state.step
+        self._is_skipped = bool(step.skipped and not step.is_repairable and self._state.plan.num_shared)
         if self._is_skipped:
             take_gradients(self._trainer)
 

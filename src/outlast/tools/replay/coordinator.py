@@ -25,6 +25,7 @@ from outlast.core.gradients.interface import mean_gradient_hash
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.run_dir.run_identity import CODE, CODEC
 from outlast.errors import EXIT_OK, UserError
+from outlast.programs.api.checks.parity import PARITY
 from outlast.programs.loops.step_record import DATA
 from outlast.programs.state.tracking.ownership import summarize
 from outlast.tools.replay.inspection import StepInspector
@@ -76,7 +77,7 @@ class ReplayCoordinator(LocalCoordinator):
         if request.threads:  # a script may have chosen a number that `outlast.run` then replaced
             torch.set_num_threads(request.threads)
         # A script's own store and load_step must not take effect. Changed code and data show in the results.
-        checkpoint = type(engine.config.checkpoint)(allow_change=(*request.allow_change, CODE, DATA))
+        checkpoint = type(engine.config.checkpoint)(allow_change=(*request.allow_change, CODE, DATA, PARITY))
         engine.override_settings(replace(recorded_fault_tolerance(engine.config, request), checkpoint=checkpoint))
 
     def __enter__(self) -> "ReplayCoordinator":

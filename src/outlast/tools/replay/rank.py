@@ -31,6 +31,7 @@ from outlast.launch.rank.script_rank import run_program
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.listing_order import follow_record
 from outlast.launch.rank.unmodified.supervision import prepare_script
+from outlast.programs.api.checks.parity import PARITY
 from outlast.programs.records.script_start import ScriptStart, read_start
 from outlast.programs.state.fingerprint.random_init import first_seed
 from outlast.tools.replay.coordinator import INCARNATION, ReplayCoordinator, on_this_host, recorded_fault_tolerance
@@ -102,7 +103,8 @@ def _script_settings(request: ReplayRequest) -> Settings:
     config = load_script_settings(request.overrides)
     accumulation = request.trajectory.get("accumulation", config.training.accumulation)
     training = replace(config.training, accumulation=accumulation, deterministic=request.deterministic)
-    return replace(config, training=training)
+    checkpoint = replace(config.checkpoint, allow_change=(PARITY,))  # the run has trained with any such difference
+    return replace(config, training=training, checkpoint=checkpoint)
 
 
 def _run_script(request: ReplayRequest) -> int:

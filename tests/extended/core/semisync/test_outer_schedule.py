@@ -134,8 +134,7 @@ def test_explicit_values_are_used_with_a_warning_if_they_are_poor(tmp_path: Path
 @pytest.mark.parametrize(("fragments", "delay"), [(1, 1), (2, 1), (2, 2)])
 def test_a_delay_without_mixing_discards_the_delayed_steps(tmp_path: Path, fragments: int, delay: int) -> None:
     settings = {"num_fragments": fragments, "sync_steps": 3 * fragments, "fragment_sync_delay": delay}
-    groups = start(tmp_path, 15, {"lr": 0.5, "momentum": 0.5}, **settings)
+    groups = start(tmp_path, 15, {"lr": 0.5, "momentum": 0.5}, fragment_update_alpha=0.0, **settings)
     groups.train()
     assert_matches(groups, reference(15, fragments, 3, delay, OuterSchedule(0.5, 0.5)))
-    (warning,) = warnings(groups)
-    assert f"discards the updates of {delay} of every {3 * fragments} inner steps" in warning
+    assert not warnings(groups)

@@ -49,9 +49,10 @@ with_outlast = partial(survive, exact=False)
 
 @pytest.fixture(autouse=True)
 def differences(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """Train as on two ranks, and return the warnings about differences from DDP."""
+    """Train as on two ranks with all differences from DDP allowed, and return the warnings about them."""
     monkeypatch.setenv(DATA_PARALLEL, "2")
     monkeypatch.delenv("PL_GLOBAL_SEED", raising=False)
+    monkeypatch.setattr("outlast.programs.api.checks.collectives.require_parity", lambda *_: None)
     monkeypatch.setattr("outlast.programs.api.checks.collectives._warned", warned := set[str]())
     return warned
 

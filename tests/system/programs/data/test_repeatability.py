@@ -1,4 +1,4 @@
-"""A stream that a restart can't repeat gets a warning at the first start, and the check changes no stream."""
+"""A stream that a restart can't repeat is found at the first start, and the check changes no stream."""
 
 import os
 import random
@@ -6,11 +6,14 @@ import time
 
 import numpy as np
 import pytest
+import torch
 from cases import by_check
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+import outlast
+from outlast.errors import EXIT_REFUSED
 from outlast.programs.data.open_source import open_source
-from outlast.programs.data.streams import cursor
+from outlast.programs.data.streams import repeatability
 from outlast.programs.data.streams.reader import StreamReader
 
 
@@ -42,17 +45,19 @@ def from_datasets(**options):
 
 
 @pytest.fixture
-def first_batch(monkeypatch, capsys):
-    """Return a function that gives a loader's first batch, and whether reading it has led to the warning."""
+def first_batch(monkeypatch):
+    """Return a function that gives a loader's first batch, and whether the check has found a difference."""
     monkeypatch.setattr(StreamReader, "has_checked", False)
-    monkeypatch.setattr(cursor, "CHECK_WAIT_S", 120.0)
+    monkeypatch.setattr(repeatability, "WAIT_S", 120.0)
 
     def read(loader):
         source = open_source(loader, 0)
         source.available(0, 0, 1)
         batch = source.read(0, 0, {})
+        check = repeatability.StreamCheck.current
+        is_different = bool(check and check.find_problem())
         source.close()
-        return batch, "gives other batches in each process" in "".join(capsys.readouterr())
+        return batch, is_different
 
     return read
 
@@ -74,9 +79,30 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", by_check(["unseeded", "seeded"], full=CASES))
-def test_only_a_stream_that_differs_between_processes_gets_a_warning(first_batch, name):
+def test_only_a_stream_that_differs_between_processes_is_found(first_batch, name):
     make, is_different = CASES[name]
     assert first_batch(make())[1] == is_different
+
+
+def test_a_run_on_such_a_stream_ends_at_its_first_checkpoint(first_batch, tmp_path, capsys):
+    def train(name):
+        StreamReader.has_checked = False
+        torch.manual_seed(0)
+        model = torch.nn.Linear(8, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-6)
+        data = CASES[name][0]()
+        with outlast.run(str(tmp_path / name), model, optimizer, data=data, steps=4, checkpoint_every=2) as run:
+            for step in run:
+                for batch in step:
+                    model(batch.float()).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    with pytest.raises(SystemExit) as stop:
+        train("unseeded")
+    assert stop.value.code == EXIT_REFUSED
+    assert "step 2 is incomplete, because Items gives other batches in each process" in capsys.readouterr().err
+    train("seeded")
 
 
 def test_the_check_neither_consumes_an_open_file_nor_writes(first_batch, tmp_path):

@@ -178,6 +178,15 @@ def test_rounds_without_inner_steps_are_committed(tmp_path: Path) -> None:
     assert set(last["weights"].values()) == {0} and last["step"] == 5
 
 
+def test_a_delay_keeps_its_inner_steps_unless_alpha_is_zero(tmp_path: Path) -> None:
+    def train(name: str, **alpha: Any) -> Any:
+        return outer(run(tmp_path / name, base=ConstantStepTrainer, sync_steps=2, fragment_sync_delay=1, **alpha))
+
+    default = train("default")
+    torch.testing.assert_close(default, train("mixed", fragment_update_alpha=0.5), rtol=0, atol=0)
+    assert any(not t.equal(default[name]) for name, t in train("discarded", fragment_update_alpha=0.0).items())
+
+
 # --- Buffers and exclusions ------------------------------------------------------------------------
 
 

@@ -13,8 +13,8 @@ from torch.optim import lr_scheduler as lr
 
 import outlast
 from outlast.errors import EXIT_REFUSED
-from outlast.programs.api.checks import run_length
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
+from tests.unit.programs.api.state.test_gradients import rejection
 
 SCHEDULES: dict[str, Any] = {
     "OneCycleLR": lambda optimizer, steps: lr.OneCycleLR(optimizer, 0.1, steps),
@@ -57,17 +57,18 @@ def test_a_run_that_is_limited_by_steps_reaches_the_end_of_its_schedule(tmp_path
     assert train(tmp_path, "OneCycleLR", 32, steps=32) < 0.1
 
 
-def test_a_stored_run_continues_with_a_warning(tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch):
-    with monkeypatch.context() as earlier_release, pytest.raises(SystemExit):
-        earlier_release.setattr(run_length, "_describe_sized_by_loader", lambda *_: None)
-        train(tmp_path, "OneCycleLR", 32, stop=3, epochs=4)
-    capsys.readouterr()
-    train(tmp_path, "OneCycleLR", 32, epochs=4)
+def test_a_stored_run_continues_only_with_the_flag(tmp_path: Path, capsys: Any):
+    with pytest.raises(SystemExit):
+        train(tmp_path, "OneCycleLR", 32, stop=3, epochs=4, allow_change=["parity"])
+    assert "allow_change=['parity']" in rejection(capsys, lambda: train(tmp_path, "OneCycleLR", 32, epochs=4))
+    train(tmp_path, "OneCycleLR", 32, epochs=4, allow_change=["parity"])
     assert "".join(capsys.readouterr()).count("warning: OneCycleLR is sized for 32 steps") == 1
 
 
 def test_epochs_that_end_a_run_before_its_steps_are_named(tmp_path: Path, capsys: Any):
-    for steps, label in ((2, ""), (8, "warning"), (1000, "notice")):
+    error = rejection(capsys, lambda: train(tmp_path / "cut", "CosineAnnealingLR", 2, epochs=1, steps=8))
+    assert "epochs=1 ends the run after 2 steps, before steps=8" in error
+    for steps, label in ((2, ""), (1000, "notice")):
         train(tmp_path / str(steps), "CosineAnnealingLR", 2, epochs=1, steps=steps)
         output = "".join(capsys.readouterr())
         assert (f"{label}: epochs=1 ends the run after 2 steps, before steps={steps}" in output) == bool(label)
@@ -107,10 +108,10 @@ def train_with_new_scheduler(run_dir: Path, name: str, length: int, second_epoch
         *in_release(("chained", "steps", 32, 8), ("milestones", "steps", 24, 8)),
     ],
 )
-def test_a_scheduler_that_the_loop_creates_is_named_unless_it_ends(
+def test_a_scheduler_that_the_loop_creates_is_rejected_unless_it_ends(
     tmp_path: Path, capsys: Any, name: str, second_epoch: str, length: int, steps: int
 ):
-    train_with_new_scheduler(tmp_path / "long", name, length, second_epoch)
-    assert f"is sized for {length} steps, but gets at most {steps}," in "".join(capsys.readouterr())
+    error = rejection(capsys, lambda: train_with_new_scheduler(tmp_path / "long", name, length, second_epoch))
+    assert f"is sized for {length} steps, but gets at most {steps}," in error
     train_with_new_scheduler(tmp_path / "right", name, steps, second_epoch)
     assert "is sized for" not in "".join(capsys.readouterr())

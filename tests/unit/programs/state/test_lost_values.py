@@ -1,6 +1,7 @@
 """No process continues without a value that can't be stored, unless the program doesn't need it or the user says so."""
 
 import re
+import sys
 
 import pytest
 import torch
@@ -126,6 +127,17 @@ def test_a_value_that_the_program_does_not_need_is_no_loss(tmp_path, capsys, mon
     found = train(tmp_path, HARMLESS[name])
     assert not re.findall(r"warning: .*|skipping.*", capsys.readouterr().out)
     assert found == train(tmp_path / "undisturbed", HARMLESS[name])
+
+
+def test_a_value_that_an_edited_script_cannot_rebuild_is_lost_unless_its_owner_is_gone(tmp_path, capsys, monkeypatch):
+    (tmp_path / "scores.py").write_text("class Best: pass")
+    monkeypatch.syspath_prepend(tmp_path)
+    lines = {"setup": "import scores; meter = Meter()", "update": "if step == 1: meter.best = scores.Best()"}
+    train_until(tmp_path, lines, 5)
+    module = sys.modules["scores"]
+    vars(module).pop("Best").__qualname__ = "Renamed"
+    assert "meter.best (this process can't rebuild it" in rejection(capsys, tmp_path, lines)
+    train(tmp_path, {})
 
 
 def test_a_stop_does_not_promise_a_resume_that_is_rejected_and_the_flag_is_needed_once(tmp_path, capsys):

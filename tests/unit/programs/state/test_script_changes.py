@@ -181,11 +181,7 @@ def test_a_program_equals_its_plain_version_and_resumes_bitwise(tmp_path: Path, 
     ("change", "cause"),
     [
         (lambda p: p.model.first.bias.register_hook(torch.neg), "a hook was registered on model.first.bias"),
-        *in_release(
-            (lambda p: setattr(p.model.act, "forward", torch.relu), "model.act.forward was set to"),
-            (lambda p: p.model.heads.append(nn.Linear(1, 1, bias=False)), "model.heads.2.weight was added"),
-            (lambda p: setattr(p.model.first, "bias", None), "model.first.bias was removed"),
-        ),
+        *in_release((lambda p: setattr(p.model.act, "forward", torch.relu), "model.act.forward was set to")),
     ],
 )
 def test_a_structural_change_warns_and_blocks_resume(
@@ -200,6 +196,26 @@ def test_a_structural_change_warns_and_blocks_resume(
         Changing().train(tmp_path, 4)
     assert "during the run" in capsys.readouterr().out
     assert cause in rejection(capsys, lambda: Changing().train(tmp_path))
+
+
+class Growing(Program):
+    def tail(self, step: int) -> None:
+        if step == 2:
+            self.model.heads.append(nn.Linear(1, 1, bias=False))
+
+
+def test_a_run_that_adds_a_parameter_before_its_first_checkpoint_ends_there(tmp_path: Path, capsys: Any):
+    error = rejection(capsys, lambda: Growing().train(tmp_path / "rejected", checkpoint_every=3))
+    assert "step 3 is incomplete, because model.heads.2.weight was added" in error
+    Growing().train(tmp_path / "allowed", checkpoint_every=3, allow_change=["lost_values"])
+    Growing().train(tmp_path / "short")  # no training follows its only checkpoint
+
+
+def test_a_resume_returns_to_the_checkpoint_before_a_parameter_was_added(tmp_path: Path):
+    with pytest.raises(SystemExit):
+        Growing().train(tmp_path, STOP, checkpoint_every=1)
+    resumed = Growing().train(tmp_path, checkpoint_every=1)
+    torch.testing.assert_close(resumed["first.weight"], Growing().plain()["first.weight"])
 
 
 def test_a_new_scheduler_that_the_tracker_lacks_blocks_resume(tmp_path: Path, capsys: pytest.CaptureFixture[str]):

@@ -138,8 +138,8 @@ def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
             state.sync_gradients = True
             stack.enter_context(assigned(state, "plugin_kwargs", {**state.plugin_kwargs, "num_steps": 1}))
         if steps not in (1, microbatches := loop.microbatches // batch_multiplier()):
-            loop.log_once(
-                f"warning: the Accelerator has gradient_accumulation_steps={steps}, but the optimizer steps after "
+            loop.reject_difference(
+                f"the Accelerator has gradient_accumulation_steps={steps}, but the optimizer steps after "
                 f"microbatches={microbatches}: {_PASS_IT}, or microbatches={steps}"
             )
         if keeps_division:

@@ -47,8 +47,8 @@ class LossScaling:
         for o in (entry.value for entry in ProgramWatch(loop.tracker.program).entries):
             if issubclass(type(o), GradScaler) and o.is_enabled() and not holds_reference([loop.objects.others], o):
                 loop.engine.log(
-                    f"warning: the script uses a {type(o).__name__} that wasn't passed to outlast.run, so it "
-                    "doesn't see overflows: pass it after the optimizer. With Accelerate, pass "
+                    f"warning: the script uses a {type(o).__name__} that wasn't passed to outlast.run, so its "
+                    "overflows count as skipped updates: pass it after the optimizer. With Accelerate, pass "
                     "accelerator=accelerator, or accelerator.scaler"
                 )
 
@@ -60,7 +60,7 @@ class LossScaling:
         if self._loop.accumulator.scatters_in_backward:
             return  # FSDP2 has already sent the gradients, so an overflow flags the entire microbatch
         params = self._loop.gradients.params
-        grads = {i: _stored_values(p.grad) for i, p in enumerate(params) if p.grad is not None}
+        grads = {i: stored_values(p.grad) for i, p in enumerate(params) if p.grad is not None}
         peaks = {i: torch.linalg.vector_norm(grad, math.inf).float() for i, grad in grads.items() if grad.numel()}
         together = [peak.to(self._loop.engine.ranks.device) for peak in peaks.values()]
         is_finite = torch.stack(together).isfinite().tolist() if peaks else []
@@ -90,7 +90,8 @@ class LossScaling:
             yield
 
 
-def _stored_values(grad: Tensor) -> Tensor:
+def stored_values(grad: Tensor) -> Tensor:
+    """Return a dense gradient, or the values of a sparse one."""
     return grad if grad.layout is torch.strided else grad.to_sparse_coo().coalesce().values()
 
 

@@ -1,8 +1,8 @@
-"""Warnings about code that would see all ranks under DDP, but sees fewer under `--data-parallel`.
+"""Checks of code that would see all ranks under DDP, but sees fewer under `--data-parallel`.
 
 Groups compute their microbatches at different times, so a collective in a microbatch reaches at most the ranks of one
 group. The world size is theirs too. Neither has a hook, so the functions and properties are wrapped before the script
-runs.
+runs. What changes the gradient is rejected. A read of the world size, whose use can't be observed, gets a warning.
 """
 
 import functools
@@ -24,6 +24,7 @@ from outlast.config.context import remedies
 from outlast.config.context.launch_context import launch_context
 from outlast.programs.api.checks.communication_hooks import accelerator_hooks, describe_hook
 from outlast.programs.api.checks.microbatch_values import MicrobatchValues
+from outlast.programs.api.checks.parity import require_parity
 from outlast.programs.state.tracking.objects import attributes
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.messages.log import logger
@@ -37,6 +38,8 @@ COLLECTIVES = (
     "reduce_scatter_tensor",
 )
 """The functions of `torch.distributed` whose result depends on the other ranks."""
+_USUALLY_HARMLESS = ("broadcast", "broadcast_object_list", "gather_for_metrics", "pad_across_processes")
+"""The collectives that don't bring other ranks' batches into a loss."""
 _LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 _GATHERS = {
     "torch.distributed": COLLECTIVES,
@@ -89,7 +92,7 @@ _TRL_TRAINERS = {
 }
 _TRL_LOSSES = {"compute_loss", "_compute_loss", "get_batch_loss_metrics"}
 """These methods gather only for metrics, which `outlast.hf.subclasses.trl` averages over the step. KTO also gathers
-its KL term there, for which that module has a warning of its own."""
+its KL term there, which that module rejects itself."""
 
 Connect = Callable[[], AbstractContextManager[Any]]
 
@@ -101,6 +104,7 @@ class _Microbatch:
     num_ranks: int
     connect: Connect | None
     is_checked: bool
+    has_run_backward: Callable[[], bool]
 
 
 class _ThreadState(threading.local):
@@ -124,8 +128,10 @@ _unconnected_functions = set[CodeType]()
 """The functions that have found `torch.distributed` uninitialized in an update."""
 _early_reads = dict[str, None]()
 """The warnings about the world size that wait for the run to begin."""
-_loop_differences = dict[str, None]()
-"""The warnings about accelerate's settings, which apply only if a custom loop begins."""
+_loop_differences = dict[str, bool]()
+"""The differences that accelerate's settings make if a custom loop begins, and whether each is certain."""
+_synchronized_layers = weakref.WeakSet[nn.Module]()
+"""The run's `SyncBatchNorm` layers, if its group lacks some of DDP's ranks."""
 _warned = set[str]()
 _wrappers = dict[FunctionType, Callable[..., Any]]()
 """The wrapper of each module-level function that has one."""
@@ -149,21 +155,34 @@ def watch_collectives() -> None:
 
 @contextmanager
 def computing_microbatch(
-    num_ranks: int, connect: Connect | None, is_checked: bool, values: MicrobatchValues
+    num_ranks: int,
+    connect: Connect | None,
+    is_checked: bool,
+    values: MicrobatchValues,
+    has_run_backward: Callable[[], bool],
 ) -> Iterator[None]:
-    """Context manager in which a collective gets a warning, unless it reaches as many ranks as DDP would have.
+    """Context manager in which a collective is checked for reaching as many ranks as DDP would have.
 
     Args:
         num_ranks: The number of this group's ranks.
         connect: Returns a context manager in which a library's collectives reach those ranks. None if they can't.
         is_checked: Whether heals and resumes are verified by computing single microbatches again.
         values: Records what the microbatch leaves, which a collective in the update must not get either.
+        has_run_backward: Returns whether the gradient is known to exist, so that a collective can't change it.
+
+    Raises:
+        UserError: The gradient depends on the batches of ranks that the group lacks.
     """
-    earlier, _thread.microbatch = _thread.microbatch, _Microbatch(num_ranks, connect, is_checked)
+    earlier, _thread.microbatch = _thread.microbatch, _Microbatch(num_ranks, connect, is_checked, has_run_backward)
     try:
         yield
     finally:
         _thread.microbatch = earlier
+    if any(layer.training for layer in _synchronized_layers):  # in eval mode, they use no batch's statistics
+        reject_difference(
+            f"SyncBatchNorm normalizes each microbatch by itself, and not {_describe_ranks()}: "
+            f"{describe_remedy(connect is not None)}"
+        )
     if _wrappers and num_ranks < _ddp_ranks():
         _thread.values = weakref.ref(values)
         values.after_microbatch()
@@ -177,15 +196,23 @@ def checking_world_size_in_updates() -> AbstractContextManager[None]:
     return assigned(_thread, "checks_updates", True)
 
 
-def warn_at_start(modules: Iterable[nn.Module], num_ranks: int, is_custom_loop: bool) -> None:
-    """Name the places where the script has read a smaller world size, and what it has built that needs all ranks."""
-    for line in _early_reads | (_loop_differences if is_custom_loop else {}):
+def check_at_start(modules: Iterable[nn.Module], num_ranks: int, is_custom_loop: bool) -> None:
+    """Name the places where the script has read a smaller world size, and check what it has built for all ranks.
+
+    Raises:
+        UserError: A setting of accelerate gives the run another batch than DDP's.
+    """
+    for line in _early_reads:
         warn_of_difference(line)
-    is_synchronized = any(isinstance(layer, nn.SyncBatchNorm) for module in modules for layer in module.modules())
-    if is_synchronized and num_ranks < _ddp_ranks():
-        warn_of_difference(
-            f"SyncBatchNorm normalizes each microbatch by itself, and not {_describe_ranks()}: {_remedy(True)}"
-        )
+    for line, is_certain in _loop_differences.items() if is_custom_loop else ():
+        if is_certain:
+            reject_difference(line)
+        else:
+            warn_of_difference(line)
+    _synchronized_layers.clear()
+    if num_ranks < _ddp_ranks():
+        layers = (layer for module in modules for layer in module.modules())
+        _synchronized_layers.update(layer for layer in layers if isinstance(layer, nn.SyncBatchNorm))
 
 
 def program_caller(*other_modules: str) -> str:
@@ -252,13 +279,29 @@ def _checked_collective(name: str, collective: Callable[..., Any]) -> Callable[.
                 )
             with microbatch.connect():
                 return collective(*args, **kwargs)
-        warn_of_difference(
-            f"{_place(caller)} calls {name} in a microbatch, but that collective doesn't reach {_describe_ranks()}: "
-            f"{_remedy(microbatch.connect is not None)}"
-        )
+        report_collective(_place(caller), name, is_in_trainer=_package(caller) == "trl")
         return collective(*args, **kwargs)
 
     return call
+
+
+def report_collective(place: str, name: str, is_in_trainer: bool = False) -> None:
+    """Reject a microbatch's collective that misses some ranks. Only warn if it is unlikely to change the gradient.
+
+    Args:
+        place: The line that calls it.
+        name: The collective.
+        is_in_trainer: Whether that line belongs to TRL, whose integration rejects the collectives that matter.
+    """
+    microbatch = _thread.microbatch
+    text = (
+        f"{place} calls {name} in a microbatch, but that collective doesn't reach {_describe_ranks()}: "
+        f"{describe_remedy(bool(microbatch and microbatch.connect))}"
+    )
+    if is_in_trainer or name in _USUALLY_HARMLESS or (microbatch and microbatch.has_run_backward()):
+        warn_of_difference(text)
+    else:
+        reject_difference(text)
 
 
 def _check_arguments(name: str, arguments: Any, caller: FrameType) -> None:
@@ -285,7 +328,7 @@ def _checked_guard(_: str, is_initialized: Callable[[], bool]) -> Callable[[], b
         if _may_skip_collective(caller := _caller()):
             warn_of_difference(
                 f"{_place(caller)} finds torch.distributed uninitialized in a microbatch, so it skips any collective "
-                f"that would reach {_describe_ranks()}: {_remedy(microbatch.connect is not None)}"
+                f"that would reach {_describe_ranks()}: {describe_remedy(microbatch.connect is not None)}"
             )
         return result
 
@@ -350,10 +393,10 @@ def _checked_prepare(name: str, prepare: Callable[..., Any]) -> Callable[..., An
     def call(accelerator: Any, *args: Any, **kwargs: Any) -> Any:
         has_fewer_ranks = accelerator.state.num_processes < _ddp_ranks()
         if has_fewer_ranks and accelerator.split_batches:
-            _loop_differences[f"split_batches doesn't divide a batch among {_describe_ranks()}: divide its size"] = None
+            _loop_differences[f"split_batches doesn't divide a batch among {_describe_ranks()}: divide its size"] = True
         elif has_fewer_ranks and name == "prepare_scheduler" and accelerator.step_scheduler_with_optimizer:
             line = f"a prepared scheduler doesn't step once for each of {_describe_ranks()}: size it in optimizer steps"
-            _loop_differences[line] = None
+            _loop_differences[line] = False
         return prepare(accelerator, *args, **kwargs)
 
     return call
@@ -363,7 +406,7 @@ def _checked_model_prepare(_: str, prepare: Callable[..., Any]) -> Callable[...,
     @functools.wraps(prepare)
     def call(accelerator: Any, *args: Any, **kwargs: Any) -> Any:
         for name in accelerator_hooks(accelerator):
-            _loop_differences[describe_hook(name)] = None
+            _loop_differences[describe_hook(name)] = False
         return prepare(accelerator, *args, **kwargs)
 
     return call
@@ -406,12 +449,19 @@ def _describe_ranks() -> str:
     return f"the {_ddp_ranks()} ranks that DDP would have"
 
 
-def _remedy(can_connect: bool) -> str:
+def describe_remedy(can_connect: bool) -> str:
+    """Return how to give a loss the batches of all ranks. `can_connect` says whether real ranks would do that."""
     in_one_rank = "use --data-parallel 1 with the combined batch size"
     if not can_connect:
         return in_one_rank
     options = f"--ranks-per-group {_ddp_ranks()} and {remedies.option('check', False)}"
     return f"pass {options}, so that one group has all of them, or {in_one_rank}"
+
+
+def reject_difference(text: str) -> None:
+    """Reject a difference from DDP that changes the model, or log it if the user has allowed that."""
+    require_parity(f"unlike under DDP, {text}", launch_context.config.checkpoint.allow_change)
+    warn_of_difference(text)
 
 
 def warn_of_difference(text: str) -> None:

@@ -7,14 +7,14 @@ be longer than the run, or than the epochs in which it is used.
 import weakref
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from torch.optim.lr_scheduler import ChainedScheduler, LambdaLR, LRScheduler
 
 from outlast.core.events import OPEN_ENDED_STEPS
-from outlast.errors import UserError
+from outlast.programs.api.checks.parity import require_parity
 from outlast.programs.api.state.batch_feed import BatchFeed
 from outlast.programs.api.state.workload import CustomLoop
 from outlast.programs.state.structure_changes import StructureChanges
@@ -26,16 +26,21 @@ _NUM_PROBES = 64
 """At how many steps a schedule's function is evaluated, to find about where it ends."""
 
 
-def cut_steps_notices(feed: BatchFeed, epochs: int, steps: int) -> list[str]:
-    """Return the line for a run whose `epochs` end it before its `steps`."""
+def cut_steps_notices(feed: BatchFeed, epochs: int, steps: int, allow_change: Collection[str]) -> list[str]:
+    """Return the line for a run whose `epochs` end it before its `steps`.
+
+    Raises:
+        UserError: The batch multiplier is the reason.
+    """
     total = epochs * _epoch_steps(feed)
     if not 0 < total < steps:
         return []
     line = f"epochs={epochs} ends the run after {total} steps, before steps={steps}"
     if steps > total * batch_multiplier():  # the script alone would end early too, so `steps` is only a limit
         return [StartupNotice("short_run", f"notice: {line}")]
-    line = f"warning: {line}, because {multiplier_flag()} shortens the epochs: omit epochs=, or {_REMEDY}"
-    return [StartupNotice("short_run", line)]
+    line = f"{line}, because {multiplier_flag()} shortens the epochs: omit epochs=, or {_REMEDY}"
+    require_parity(line, allow_change)
+    return [StartupNotice("short_run", f"warning: {line}")]
 
 
 def _describe_sized_by_loader(scheduler: LRScheduler, feed: BatchFeed, steps: int) -> str | None:
@@ -80,11 +85,11 @@ class _Unfinished(NamedTuple):
     scheduler: "weakref.ref[LRScheduler]"
     position: int
     due_step: int
-    warning: str
+    difference: str
 
 
 class ScheduleCheck:
-    """Follows the schedulers that advance in every step, and warns of one that the shortened epochs leave unfinished.
+    """Follows the schedulers that advance in every step, and rejects one that the shortened epochs leave unfinished.
 
     Args:
         loop: The run's workload.
@@ -94,7 +99,7 @@ class ScheduleCheck:
 
     def __init__(self, loop: CustomLoop, feed: BatchFeed, changes: StructureChanges | None) -> None:
         self._engine = loop.engine
-        self._log = loop.log_once
+        self._reject = loop.reject_difference
         self._feed = feed
         self._changes = changes
         self._passed = loop.objects.schedulers()
@@ -106,23 +111,21 @@ class ScheduleCheck:
         """Look at the schedulers before the script runs a step.
 
         Raises:
-            UserError: A new run has a schedule of exactly the length that `len(loader)` implies.
+            UserError: A schedule would have ended without the batch multiplier, but won't with it.
         """
         if not self._has_begun:
             self._has_begun = True
-            self._check_declared_lengths(is_new_run=step == 1 and not self._engine.is_replay)
+            self._check_declared_lengths()
         self._report_abandoned(step)
         created = self._changes.created_schedulers() if self._changes else []
         if _epoch_steps(self._feed) > 1:
             for scheduler in {id(each): each for each in (*self._passed, *created)}.values():
                 self._follow(scheduler, step)
 
-    def _check_declared_lengths(self, is_new_run: bool) -> None:
+    def _check_declared_lengths(self) -> None:
         for scheduler in self._passed:
             if message := _describe_sized_by_loader(scheduler, self._feed, self._engine.total_steps):
-                if is_new_run:
-                    raise UserError(message)
-                self._log(f"warning: {message}, in a new run")
+                self._reject(f"{message}, in a new run" if self._engine.step else message)
                 if isinstance(scheduler, Hashable):
                     self._progress[scheduler] = _Progress(is_projected=True)
 
@@ -138,11 +141,13 @@ class ScheduleCheck:
         ends_with_epoch = (left_in_run - left_in_epoch) % _epoch_steps(self._feed) == 0
         if ends_with_epoch and not progress.is_projected:  # otherwise `steps` ends the run, whatever the multiplier
             progress.is_projected = True
-            if warning := _describe_cut(scheduler, position + rate * left_in_run):
-                self._log(warning)
-        if left_in_epoch == 1 and (warning := _describe_cut(scheduler, position + rate)):
+            difference = _describe_cut(scheduler, position + rate * left_in_run)
+            if difference:
+                self._reject(difference)
+        difference = _describe_cut(scheduler, position + rate) if left_in_epoch == 1 else None
+        if difference:
             due_step = step + 3  # it gets two steps to move on, because a loss scaler may skip one
-            self._unfinished.append(_Unfinished(weakref.ref(scheduler), position + rate, due_step, warning))
+            self._unfinished.append(_Unfinished(weakref.ref(scheduler), position + rate, due_step, difference))
 
     def _steps_left(self, step: int) -> tuple[int, int]:
         """Return the number of steps from this one to the end of its epoch, and to the end of the run."""
@@ -158,7 +163,7 @@ class ScheduleCheck:
         for each in self._unfinished:
             scheduler = each.scheduler()
             if step == each.due_step and (scheduler is None or _position(scheduler) == each.position):
-                self._log(each.warning)
+                self._reject(each.difference)
         self._unfinished = [each for each in self._unfinished if step < each.due_step]
 
 
@@ -174,17 +179,16 @@ def _position(scheduler: Any) -> int | None:
 
 
 def _describe_cut(scheduler: LRScheduler, position: int) -> str | None:
-    """Return a warning if a schedule that stops at `position` is unfinished, but wouldn't be without the multiplier."""
+    """Return a message if a schedule that stops at `position` is unfinished, but wouldn't be without the multiplier."""
     # Scripts round their lengths, and some add a few steps to be safe.
     shortest = position + position // 10 + 2
     longest = position * batch_multiplier() + 2
     if not (lengths := [end for end in _ends(scheduler, position, longest) if shortest <= end <= longest]):
         return None
-    line = (
-        f"warning: {type(scheduler).__name__} is sized for {max(lengths)} steps, but gets at most {position}, because "
+    return (
+        f"{type(scheduler).__name__} is sized for {max(lengths)} steps, but gets at most {position}, because "
         f"{multiplier_flag()} shortens the epochs: {_REMEDY}, in a new run"
     )
-    return StartupNotice("short_run", line)
 
 
 def _ends(scheduler: Any, position: int, limit: int) -> list[int]:

@@ -29,11 +29,17 @@ class SharedWeights:
     """Gives a program's evaluations the outer weights. It does nothing in synchronous training."""
 
     def __init__(
-        self, sync: SyncStrategy, ranks: Ranks, state: CustomLoopState, log_once: Callable[[str], None]
+        self,
+        sync: SyncStrategy,
+        ranks: Ranks,
+        state: CustomLoopState,
+        log_once: Callable[[str], None],
+        reject: Callable[[str], None],
     ) -> None:
         self._ranks = ranks
         self._state = state
         self._log_once = log_once
+        self._reject = reject
         self._sync = None if sync.is_synchronous else cast("SemiSync", sync)
         self._evaluated_at = (-1, -1)
         self._is_skipped: Callable[[], bool] = lambda: False
@@ -65,7 +71,7 @@ class SharedWeights:
     def begin_later_phase(self) -> None:
         """Note that the script begins another loop over the open step's microbatches."""
         if self._sync and self._sync.pending_update:
-            self._warn(
+            self._reject(
                 "a loop over the microbatches follows an evaluation in a round's last step, and the round overwrites "
                 "its update: evaluate at the end of the step"
             )

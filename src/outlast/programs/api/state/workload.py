@@ -16,6 +16,7 @@ from outlast.core.gradients.interface import Accumulator, Totals
 from outlast.core.gradients.numerics.rng import derive_seed, seed_all
 from outlast.core.parallel import Ranks
 from outlast.core.parallel.mesh import SAMPLE_DIMS
+from outlast.programs.api.checks.parity import require_parity
 from outlast.programs.api.state.loop_state import CustomLoopState
 from outlast.programs.api.state.main_process import ScriptMainProcess
 from outlast.programs.api.state.shared_weights import SharedWeights
@@ -119,9 +120,14 @@ class CustomLoop(Workload):
             lambda engine: make_strategy(engine, objects.model, objects.trained_parameters, self._running_statistics),
         )
         self.main_process = ScriptMainProcess(self.state, self.engine.sync.is_synchronous)
-        self.shared_weights = SharedWeights(self.engine.sync, ranks, self.state, self.log_once)
+        self.shared_weights = SharedWeights(self.engine.sync, ranks, self.state, self.log_once, self.reject_difference)
         self._compared = self.tracker if self.engine.sync.is_synchronous else self.shared_weights
         """Describes the values that groups are expected to share, and compares those descriptions."""
+
+    def reject_difference(self, difference: str) -> None:
+        """Reject a program that would get another model than without outlast, or warn if the user has allowed that."""
+        require_parity(difference, self.engine.config.checkpoint.allow_change)
+        self.log_once(f"warning: {difference}")
 
     def _running_statistics(self) -> dict[str, Tensor]:
         trained = self.objects.trained_parameters()

@@ -8,8 +8,9 @@ The gradients can't be assigned when the step begins, not even in a replayed ste
 """
 
 import math
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 from outlast.core.engine.step_plan import StepPlan
@@ -32,6 +33,7 @@ from outlast.programs.api.state.step_results import StepResult, find_result
 from outlast.programs.api.state.variables import ScriptVariables
 from outlast.programs.api.state.workload import CustomLoop
 from outlast.programs.api.step import BATCH, Microbatch, Step
+from outlast.programs.api.steps.non_finite_guard import NonFiniteGuard
 from outlast.programs.api.steps.seed_sections import TAIL
 from outlast.programs.state.unregistered_optimizers import UnregisteredOptimizerCheck
 
@@ -51,6 +53,7 @@ class StepUpdate:
 
     Attributes:
         cleanup: Undoes what holds only during an update. Close it before `end`, and also if the script raises an error.
+        guard: Decides whether an update with a gradient that isn't finite is skipped.
     """
 
     def __init__(self, loop: CustomLoop, runner: MicrobatchRunner, built_in: BuiltInObjects) -> None:
@@ -62,6 +65,7 @@ class StepUpdate:
         self._feed = built_in.feed
         self._unregistered_optimizers = UnregisteredOptimizerCheck(loop.objects)
         self.cleanup = ExitStack()
+        self.guard = NonFiniteGuard(loop)
         self._last_results: dict[int, StepResult] = {}
         """The result of each phase in the last inner step that had targets."""
         self._batch_hash: BatchHash | None = None
@@ -108,18 +112,31 @@ class StepUpdate:
             engine.reproducibility.share_nondeterminism()
         if totals.tokens or not plan.is_inner:
             state.loss = totals.loss
+        if not (plan.is_inner or plan.is_replay):
+            if totals.tokens and state.verifier.wants_gradient:
+                state.verifier.on_gradient(self._loop.accumulator.mean_losses(), self._batch_hash)
+            engine.microbatch_events.release()
+        lr = None if plan.is_inner or plan.is_replay else self._loop.learning_rate(step)  # before a scheduler steps
+        self.when_decided(step, partial(self._report_outcome, step, plan, totals, lr))
+
+    def when_decided(self, step: Step, report: Callable[[], None]) -> None:
+        """Call a function once `step.skipped` is final: now, or after an update that may repair the gradient."""
+        if step.is_repairable:
+            self.cleanup.callback(report)
+        else:
+            report()
+
+    def _report_outcome(self, step: Step, plan: StepPlan, totals: Totals, lr: float | None) -> None:
+        engine = self._engine
         skipped = step.skipped if self._overflowed_scale is None else OVERFLOW
         if plan.is_inner:
             plan.skipped = step.skipped or ""
         elif not plan.is_replay:
-            if totals.tokens and state.verifier.wants_gradient:
-                state.verifier.on_gradient(self._loop.accumulator.mean_losses(), self._batch_hash)
-            engine.microbatch_events.release()
             fields = dict(plan.commit_fields)
             if self._feed and not self._runner.is_skipping:
                 span = self._feed.span
                 fields["batches"] = [span.epoch, span.start, span.start + span.count]
-            engine.emit_commit(totals, self._loop.learning_rate(step), step.grad_norm, skipped, fields)
+            engine.emit_commit(totals, lr, step.grad_norm, skipped, fields)
         is_routine = (self._overflowed_scale or 0.0) > 1  # the scaler has yet to find a scale that fits
         engine.count_skip(None if is_routine else skipped)
 
@@ -151,7 +168,9 @@ class StepUpdate:
             step.grad_norm = math.inf
             self._overflowed_scale = scaling.scale
             step.skipped = None
-        if step.skipped:
+        if step.skipped and self.guard.is_possible:
+            self.cleanup.enter_context(self.guard.guarding(step, is_lost=bool(totals.bad_microbatches)))
+        elif step.skipped:
             engine.clear_gradients()  # optimizers skip parameters without a gradient
 
     def _script_values(self, sent: Sequence[dict[str, Any]], applied: Sequence[MicrobatchHook]) -> list[dict[str, Any]]:
@@ -187,9 +206,10 @@ class StepUpdate:
         phase = self._runner.phase
         if self._changes:
             self._changes.after_microbatches()
-        loop.gradients.fill_flat_buffers(bool(step.skipped))
+        lacks_gradient = bool(step.skipped) and not step.is_repairable
+        loop.gradients.fill_flat_buffers(lacks_gradient)
         step.settled = True
-        self._unapplied.begin_update(loop.objects, bool(step.skipped))
+        self._unapplied.begin_update(loop.objects, lacks_gradient)
         if not step.skipped and step.weight and self._unapplied.maybe_zeroed(loop.objects, loop.gradients.clearable):
             loop.log_once(
                 "warning: a parameter has no gradient in this step, so the optimizer skips it. With "

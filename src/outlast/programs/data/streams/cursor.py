@@ -15,8 +15,6 @@ from outlast.programs.data.streams.position import Snapshot, StreamPosition, ext
 from outlast.programs.data.streams.reader import StreamReader
 from outlast.utils.messages.replay_progress import replaying
 
-CHECK_WAIT_S = 3.0
-"""How long the end of a short run waits for `StreamReader.start_check`."""
 REMEDY = (
     "expected the same batches in every process; give shuffle() and the dataset's own generators a fixed seed, sort "
     "lists of files, and don't split the data by rank, because outlast divides the batches itself"
@@ -121,7 +119,7 @@ class StreamCursor:
         self._close_pass()
         self._reader.close()
         if self._check:
-            self._check.join(CHECK_WAIT_S)
+            self._check.close()
 
     @property
     def _requests(self) -> int:

@@ -1,6 +1,5 @@
 """Passes over a stream, in this process or in a loader's workers, isolated from the script's random numbers."""
 
-import threading
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from copy import deepcopy
@@ -106,7 +105,7 @@ class StreamReader:
                     self.warn_of_replay(f"can't be saved ({output.problem})")
                 yield output.batch, before
 
-    def start_check(self) -> threading.Thread | None:
+    def start_check(self) -> repeatability.StreamCheck | None:
         """Start to check that a restart would get the same batches. Several groups compare theirs instead."""
         is_due, StreamReader.has_checked = not StreamReader.has_checked, True
         if not is_due or launch_context.num_groups > 1 or RankEnv.from_env().rank:

@@ -2,6 +2,7 @@
 
 A second pass in this process could consume or change the stream, so forks make the passes, cut off from its open files.
 They run beside the training, and report nothing if they fail, take too long or try to change a file.
+If the passes differ, the run's checkpoints are incomplete.
 """
 
 import multiprocessing
@@ -10,7 +11,7 @@ import signal
 import sys
 import threading
 from collections.abc import Mapping
-from typing import Any, NoReturn
+from typing import Any, ClassVar, NoReturn
 
 import torch
 
@@ -18,18 +19,50 @@ from outlast.core.gradients.numerics.rng import seed_all
 from outlast.programs.data.batch_contents import hash_batch
 from outlast.programs.data.private_generators import reseed_unseeded
 from outlast.programs.data.streams.worker import Stream, WorkerState, read_pass
-from outlast.utils.messages.log import logger
 from outlast.utils.processes import forking
 from outlast.utils.processes.parent_death import die_with_parent
 from outlast.utils.processes.signals import block_stop_signals
 
 TIMEOUT_S = 300
+WAIT_S = 3.0
+"""How long the first checkpoint waits for the result."""
 _DIFFERENT = 99
 """The exit code of a fork that has found two different batches."""
 
 
-def start_check(stream: Stream, options: Mapping[str, Any]) -> threading.Thread | None:
-    """Start to compare the first batch of two passes, and return the thread that warns if they differ.
+class StreamCheck:
+    """A comparison of the first batch of two passes, which runs in a fork.
+
+    Attributes:
+        current: The check of the stream that this process trains on, if any.
+    """
+
+    current: ClassVar["StreamCheck | None"] = None
+
+    def __init__(self, name: str, child: int) -> None:
+        self._name = name
+        self._exit_code: int | None = None
+        self._has_waited = False
+        self._thread = threading.Thread(target=self._await_exit, args=[child], name="stream check", daemon=True)
+        self._thread.start()
+
+    def _await_exit(self, child: int) -> None:
+        self._exit_code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+    def find_problem(self) -> str:
+        """Return a clause if the passes are known to differ, or else "". The first call waits briefly for that."""
+        self._thread.join(0 if self._has_waited else WAIT_S)
+        self._has_waited = True
+        return f"{self._name} gives other batches in each process" if self._exit_code == _DIFFERENT else ""
+
+    def close(self) -> None:
+        """Note that training has left the stream."""
+        if StreamCheck.current is self:
+            StreamCheck.current = None
+
+
+def start_check(stream: Stream, options: Mapping[str, Any]) -> StreamCheck | None:
+    """Start to compare the first batch of two passes.
 
     Call it before this process reads the stream. `options` are the `DataLoader` arguments that configure workers.
     """
@@ -39,16 +72,8 @@ def start_check(stream: Stream, options: Mapping[str, Any]) -> threading.Thread 
     with block_stop_signals():
         if not (child := forking.fork()):
             _compare(stream, options, parent)
-
-    def report() -> None:
-        if os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == _DIFFERENT:
-            logger.warning(
-                f"warning: {type(stream.dataset).__name__} gives other batches in each process, so this run can't be "
-                "resumed: give its shuffle and its own generators a fixed seed, and start in a new run directory"
-            )
-
-    (thread := threading.Thread(target=report, name="stream check", daemon=True)).start()
-    return thread
+    StreamCheck.current = StreamCheck(type(stream.dataset).__name__, child)
+    return StreamCheck.current
 
 
 def _compare(stream: Stream, options: Mapping[str, Any], parent: int) -> NoReturn:

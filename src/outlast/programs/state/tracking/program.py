@@ -48,6 +48,7 @@ class TrackedProgram:
         is_saved_elsewhere: Returns whether a front end restores the position of an iterator itself.
         per_group: The names that microbatches change, and that so differ between groups.
         lacking_secrets: The names that were restored without a secret that they had held.
+        undecoded: See `RecordReader.undecoded`, as of the last call of `apply`.
         initial: The snapshot from the beginning of the loop. It is empty before that, and after the run.
         derived: The entries in it that the script has computed from the training state inside the run. They count as
             changed, because a restarted process computes them from trained weights.
@@ -87,6 +88,7 @@ class TrackedProgram:
         self.step = 0
         self.omits_dead_variables = False
         self.lacking_secrets = set[str]()
+        self.undecoded = set[str]()
         self._listed = set[str]()
         self.release()
 
@@ -344,6 +346,7 @@ class TrackedProgram:
         reader = RecordReader(self.initial, self._saved())
         failed = [r for r in records if self.is_tracked(r.name) and not (r.text and reader.apply(r))]
         self.lacking_secrets |= reader.lacking_secrets
+        self.undecoded = reader.undecoded
         for each in self.objects.others:
             if isinstance(each, StructureChanges):
                 each.note_restored(reader.decoded_objects())

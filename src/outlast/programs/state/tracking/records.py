@@ -551,6 +551,8 @@ class RecordReader(_References):
         """The factories of the default dictionaries that enclose the value which is being decoded."""
         self.lacking_secrets = set[str]()
         """The names of the records that have put a placeholder into a collection or an object."""
+        self.undecoded = set[str]()
+        """The names of the records whose object this process has, but whose value it couldn't rebuild."""
 
     def has_used(self, value: Any) -> bool:
         """Return whether an object already stands for a decoded value."""
@@ -569,6 +571,7 @@ class RecordReader(_References):
         self._name = record.name
         self._decoder = Decoder(record.tensors)
         path, action, plain = json.loads(record.text)
+        entry = None
         try:
             *path, key = (*self.decode(path), *([] if action in ("set", "buffer", "delete") else [MISSING]))
             entry = self.snapshot.entry_of(self.snapshot.resolve(path))
@@ -576,6 +579,8 @@ class RecordReader(_References):
                 return False
             self._apply(entry, action, key, plain)
         except (UnsupportedValue, UserError, LookupError, TypeError, ValueError, AttributeError):  # an edited program
+            if entry is not None and not _is_unrevealable(plain):
+                self.undecoded.add(record.name)
             return False
         return True
 

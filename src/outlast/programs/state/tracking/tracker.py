@@ -72,6 +72,7 @@ _WITHHELD = (
 )
 _UNSEEN_OPTIMIZER = "none of the script's variables leads to this optimizer"
 _ALTERED = "training has made another one since the restart"
+_UNDECODED = "this process can't rebuild it, as when its class was renamed"
 _NOT_REMADE = "training hasn't made it again since the restart"
 _HASHING_SHARE = 0.01
 """The share of the run's time that may go to hashing large values. Only the start and exported states may exceed it."""
@@ -136,7 +137,8 @@ class StateTracker:
         self._hook_flags = HookFlags(self.program)
         self._start_times = StartTimes(self.program)
         self._library_internals = set[str]()
-        self._unrestored = list[str]()
+        self._unrestored = dict[str, bool]()
+        """The loaded values that weren't assigned, and whether the program still has the object that held each."""
         self._reported = set[tuple[str, str]]()
         self._changing: dict[int, Any] = {}
         """The RNGs and the objects that were seen to change, by id."""
@@ -216,11 +218,17 @@ class StateTracker:
         return any(type(e.signature) is not tuple or e.signature[1] != e.value._version for e in large)
 
     def begin_update(self) -> None:
-        """Note that a step's microbatches are done, so that no peer can ask for the previous state."""
-        self.report(self._unrestored, "warning: {} had changed before the restart, and could not be restored")
+        """Note that a step's microbatches are done, so that no peer can ask for the previous state.
+
+        Raises:
+            UserError: A loaded value couldn't be restored, so the step may have been computed without it.
+        """
+        self._check_lost({name: _UNDECODED for name, is_held in self._unrestored.items() if is_held})
+        absent = [name for name, is_held in self._unrestored.items() if not is_held]  # as after an edit of the script
+        self.report(absent, "warning: {} had changed before the restart, and could not be restored")
         self._committed = None
         self._records = None
-        self._unrestored = []
+        self._unrestored = {}
         for each in self._earlier:
             each.values = {}
 
@@ -524,7 +532,8 @@ class StateTracker:
         flags = [flag for flag, guarded in state.guards.items() if guarded not in made]
         records = [record for record in state.records if record.name not in flags and program.is_tracked(record.name)]
         failed = program.apply(records, state.roots)
-        self._unrestored = [record.name for record in failed if not (record.is_optional or record.problem)]
+        needed = [record.name for record in failed if not (record.is_optional or record.problem)]
+        self._unrestored = {name: name in program.undecoded for name in needed}
         applied = {record.name for record in records} - {record.name for record in failed}
         self.lost.missing = {name: digest for name, digest in state.expected.items() if name not in applied}
         self._start_times.restore(state.start_times, changed={record.name for record in state.records})

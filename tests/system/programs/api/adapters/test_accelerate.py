@@ -112,9 +112,11 @@ def train(accelerator, model, optimizer, loader, /, steps=2, after_step=lambda: 
             after_step()
 
 
-def test_accumulation_that_the_run_does_not_know_of_gets_a_warning_with_both_remedies(capsys):
-    train(*prepared(gradient_accumulation_steps=4))
+def test_accumulation_that_the_run_does_not_know_of_is_rejected_with_both_remedies(capsys):
+    with pytest.raises(SystemExit, match="2"):
+        train(*prepared(gradient_accumulation_steps=4))
     assert "pass accelerator=accelerator to outlast.run, or microbatches=4" in "".join(capsys.readouterr())
+    train(*prepared(gradient_accumulation_steps=4), microbatches=4)
 
 
 def test_contradicting_numbers_of_microbatches_are_rejected(capsys):

@@ -16,6 +16,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups
 from outlast.programs.api.checks import collectives
 from outlast.utils.batch_multiplier import DATA_PARALLEL
+from tests.unit.programs.api.state.test_gradients import rejection
 
 
 @pytest.fixture
@@ -44,11 +45,11 @@ def test_only_the_scripts_own_reads_of_the_variable_are_named(warned: set[str], 
     monkeypatch.setattr(kind, "__getitem__", collectives._checked_variable("", kind.__getitem__))
     assert "WORLD_SIZE" in os.environ and {**os.environ} == os.environ.copy()
     exec("os.environ.get('WORLD_SIZE')", {"__name__": "numpy", "os": os})
-    collectives.warn_at_start([], 1, is_custom_loop=True)
+    collectives.check_at_start([], 1, is_custom_loop=True)
     assert not warned
     assert os.environ["WORLD_SIZE"] == "1"
     assert os.getenv("WORLD_SIZE") == "1"
-    collectives.warn_at_start([], 1, is_custom_loop=True)
+    collectives.check_at_start([], 1, is_custom_loop=True)
     assert len(warned) == 2
     assert all(line.startswith(Path(__file__).name) and "keep it where it splits data" in line for line in warned)
 
@@ -59,7 +60,7 @@ def test_a_read_is_named_while_the_launcher_observes_the_variables_too(warned: s
     monkeypatch.setattr(kind, "__getitem__", collectives._checked_variable("", kind.__getitem__))
     with RankLookups().installed():
         assert os.environ["WORLD_SIZE"] == "1"
-    collectives.warn_at_start([], 1, is_custom_loop=True)
+    collectives.check_at_start([], 1, is_custom_loop=True)
     assert len(warned) == 1
 
 
@@ -91,6 +92,46 @@ def test_a_module_that_has_imported_a_collective_earlier_gets_its_wrapper(librar
     vars(preloaded)["renamed"] = library.all_reduce.__wrapped__
     collectives._wrap_imported_names()
     assert preloaded.renamed is library.all_reduce
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_a_microbatchs_collective_is_rejected_unless_it_follows_the_backward_pass(
+    warned: set[str], library: Any, tmp_path: Path, capsys: Any, is_exact: bool
+):
+    def train(name: str, divides_loss: bool) -> None:
+        torch.manual_seed(0)
+        optimizer = torch.optim.SGD((model := torch.nn.Linear(2, 1)).parameters(), 0.1)
+        data = [*torch.randn(8, 5, 2)]
+        with outlast.run(str(tmp_path / name), model, optimizer, data=data, epochs=1, exact=is_exact) as run:
+            for step in run:
+                for x in step:
+                    count = library.all_reduce(len(x)) if divides_loss else 1
+                    (loss := model(x).sum() / count).backward()
+                    library.all_reduce(loss.detach())
+                optimizer.step()
+
+    error = rejection(capsys, lambda: train("rejected", divides_loss=True))
+    assert "calls all_reduce in a microbatch" in error and "parity" in error and not warned
+    train("logs", divides_loss=False)
+    assert len(warned) == 1
+
+
+def test_sync_batch_norm_is_rejected_unless_it_is_in_eval_mode(warned: set[str], tmp_path: Path, capsys: Any):
+    def train(is_training: bool) -> None:
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.SyncBatchNorm(2)).eval()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        data = [*torch.randn(4, 5, 2)]
+        with outlast.run(str(tmp_path / str(is_training)), model, optimizer, data=data, epochs=1) as run:
+            for step in run:
+                model.train(is_training)
+                for x in step:
+                    model(x).square().sum().backward()
+                optimizer.step()
+
+    assert "SyncBatchNorm normalizes each microbatch by itself" in rejection(capsys, lambda: train(True))
+    train(False)
+    assert not warned
 
 
 def test_an_update_is_told_which_reduced_values_come_from_a_microbatch(warned: set[str], library: Any, tmp_path: Path):
