@@ -25,6 +25,12 @@ def main():
 main()
 """
 PROGRAMS = {
+    "a cache whose keys have the addresses of arrays": {
+        "setup": """
+    rows = [np.ones(4) for _ in range(os.getpid() % 1000 + 2)][-2:]  # each process has other addresses
+    cache = {(id(rows[0]), 0): torch.rand(1)}""",
+        "loss": "            loss = loss * cache.setdefault((id(rows[epoch % 2]), 0), torch.rand(1)).sum()",
+    },
     "an optimizer and a scheduler that are made at unfreezing": {
         "setup": """
     model[0].requires_grad_(False)

@@ -278,6 +278,17 @@ class RecordWriter(_References, Encoder):
             return self.encode(value)
         return record_types.encode_clock(self, value, *reading)
 
+    def _integer(self, value: int) -> Any:
+        """Return an integer as JSON. If it is the `id()` of an object that every process has, it follows that."""
+        if value in self._saved_names:
+            return ["id", self._saved_names[value]]
+        known = self.snapshot.entries.get(value)
+        path = [owner.key for owner in known.owners] if known else []
+        # An object that is found under its own id has no path in another process.
+        if path and all(type(key) is str or (type(key) is int and key not in self.snapshot.entries) for key in path):
+            return ["id", path]
+        return value
+
     def encode_attribute(self, name: str, value: Any) -> Any:
         """Return an attribute of a new object as JSON."""
         return self._member(f"{self._name}.{name}", value)
@@ -294,7 +305,7 @@ class RecordWriter(_References, Encoder):
         if type(value) is _NamedSecret:
             return self._text(value.text, value.name)
         if type(value) in SCALARS:
-            return ["id", self._saved_names[value]] if type(value) is int and value in self._saved_names else value
+            return self._integer(value) if type(value) is int else value
         if (name := self._saved_names.get(id(value))) and not isinstance(value, nn.Module):
             return ["saved", name]
         if (known := self.snapshot.entries.get(id(value))) and type(value) is not tuple:
@@ -630,6 +641,8 @@ class RecordReader(_References):
                 return self._decoded[name, number]
             case ["initial", path] if (value := self.snapshot.resolve([*map(self.decode, path)])) is not MISSING:
                 return value
+            case ["id", list(path)]:
+                return id(self.snapshot.resolve(path))
             case ["saved" | "id" | "detached" as how, name]:
                 return {"saved": lambda each: each, "id": id, "detached": Tensor.detach}[how](self._saved[name])
             case ["secret", concealed]:
