@@ -158,6 +158,7 @@ class Script:
             vars(launch_context).update(vars(type(launch_context)()))  # an earlier test may have trained
             with ExitStack() as stack:
                 prepare(stack)
+                stack.enter_context(launch_context.pending_end)
                 Program(str(self.file)).run()
         except SystemExit as e:
             return int(e.code or 0)

@@ -5,6 +5,7 @@ No object can be passed through a user's script. So a rank keeps its `RankPlan` 
 """
 
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -86,6 +87,8 @@ class LaunchContext:
     """Why the optimizer steps that the program has made so far have no checkpoints, as the predicate of a sentence."""
     has_finished: bool = False
     """Whether the last call has finished the program's training, as far as is known."""
+    pending_end: ExitStack = field(default_factory=ExitStack)
+    """The program runs inside it. It finishes a training that an exception has ended, unless the program then fails."""
     run_exit_code: int = 0
     """The exit code of the last run that has ended, even if the program has caught its exception."""
     run_error: str = ""

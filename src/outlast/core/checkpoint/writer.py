@@ -23,7 +23,7 @@ from outlast.core.parallel import Ranks, first_line
 from outlast.core.parallel.devices import set_thread_device
 from outlast.core.run_dir import checkpoint_files
 from outlast.errors import StorageError, UserError
-from outlast.utils.files.atomic_fs import staging_dir, writer_progress
+from outlast.utils.files.atomic_fs import install_dir, staging_dir, writer_progress
 
 STALLED_S = 600.0
 """Seconds for which a checkpoint's files may fail to grow before nothing waits for the write. That includes reading
@@ -46,6 +46,7 @@ class CheckpointWriter:
         pause_s: Seconds for which it paused training.
         capture_s: The part of those before its write began.
         write_s: Seconds that writing it took.
+        holds_back: Whether the checkpoints that are started from now on count only after `install_held`.
     """
 
     def __init__(
@@ -63,6 +64,8 @@ class CheckpointWriter:
         self.pause_s = 0.0
         self.capture_s = 0.0
         self.write_s = 0.0
+        self.holds_back = False
+        self._held: WriterThread | None = None
         self._examination_s = 0.0
 
     def estimate_size(self, state: Mapping[str, Tensor]) -> int:
@@ -97,6 +100,9 @@ class CheckpointWriter:
         self.running = write = WriterThread(
             config, self._writer_ranks, step, tensors, metadata, self._damaged, self._in_use, self._on_written
         )
+        if self.holds_back:
+            write.directory = checkpoint_files.held_dir(config.job.run_dir)
+            self._held = write
         write.blocked_s = seconds_since(started)
         self.capture_s = write.blocked_s - (self.buffer.growth_s - growth_s)
         if is_async or is_last:
@@ -104,6 +110,15 @@ class CheckpointWriter:
         else:
             write.run()
         self.pause_s = time.perf_counter() - started - (self.buffer.growth_s - growth_s)
+
+    def install_held(self) -> None:
+        """Make the checkpoint that was held back the run's newest, if there is one. Only rank 0 calls this.
+
+        Raises:
+            StorageError: It can't be moved into place.
+        """
+        if self._held:
+            self._held.install()
 
     def collect(self) -> tuple[CommitId, str]:
         """Return the commit of the write that has ended on all ranks, and the error of any rank or ""."""
@@ -143,6 +158,8 @@ class WriterThread(Thread):
         self.metadata = metadata
         self.damaged = damaged
         self.in_use = in_use
+        self.directory: Path | None = None
+        """Takes the place of the run directory until `install`, if the checkpoint is held back."""
         self.blocked_s = self.duration_s = 0.0
         """Seconds for which the checkpoint write blocked training, and seconds that it took in total."""
         self.num_bytes = 0
@@ -171,7 +188,7 @@ class WriterThread(Thread):
     def run(self) -> None:
         """Write this rank's part of the checkpoint, then delete the older checkpoints that are no longer kept."""
         started = time.perf_counter()
-        run_dir = self.config.job.run_dir
+        run_dir = self.directory or self.config.job.run_dir
         try:
             set_thread_device(self.ranks.device)  # the final state isn't staged, so it may be on the GPU
             texts = {
@@ -179,8 +196,8 @@ class WriterThread(Thread):
                 "config.toml": kept_toml(self.config),
             }
             self.num_bytes = write_checkpoint_files(run_dir, self.step, self.state, texts, self.ranks)
-            if self.ranks.rank == 0:
-                self._prune(self.step, self.config.checkpoint.keep_latest_k, self.metadata.get("retained", ()))
+            if self.ranks.rank == 0 and not self.directory:
+                self._prune_older()
         except Exception as e:  # training continues after any failure, which the manager reports
             self.error = error_message(e)
             with suppress(OSError, UserError):
@@ -188,9 +205,26 @@ class WriterThread(Thread):
                     self.error += "; older checkpoints were removed to free disk space"
         self.state.release()
         self.duration_s = seconds_since(started)
-        if not self.error:
-            self.damaged.discard(self.step)
-            self._on_written(self)
+        if not (self.error or self.directory):
+            self._announce()
+
+    def install(self) -> None:
+        """Move a checkpoint that was held back into the run directory. Raises `StorageError` if that fails."""
+        assert self.directory
+        final = checkpoint_files.checkpoint_path(self.config.job.run_dir, self.step)
+        try:
+            install_dir(checkpoint_files.checkpoint_path(self.directory, self.step), final, checkpoint_files.MANIFEST)
+            self._prune_older()
+        except OSError as e:
+            raise StorageError(f"{final} can't be written: {error_message(e)}") from None
+        self._announce()
+
+    def _announce(self) -> None:
+        self.damaged.discard(self.step)
+        self._on_written(self)
+
+    def _prune_older(self) -> None:
+        self._prune(self.step, self.config.checkpoint.keep_latest_k, self.metadata.get("retained", ()))
 
     def _prune(self, newest: int, keep: int, retained: Sequence[Sequence[int]] = ()) -> None:
         """Remove the checkpoints that the retention policy drops. See `retention.superseded`."""

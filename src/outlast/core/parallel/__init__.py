@@ -106,6 +106,10 @@ class Ranks:
             deprioritize_gloo_threads()
         return other
 
+    def disband(self) -> None:
+        """Let each rank make the later calls on its own, because the script may destroy its process groups."""
+        self.size = 1
+
     def extend_timeout(self, seconds: float) -> None:
         """Let collectives wait at least this long. A process group that a script created keeps its own timeout."""
         self._timeout = max(self._timeout, timedelta(seconds=seconds))

@@ -273,6 +273,11 @@ def manifest_entry(path: Path) -> dict[str, Any]:
     return {"bytes": path.stat().st_size, "sha256": file_sha256(path)}
 
 
+def held_dir(run_dir: str | Path) -> Path:
+    """Return where a last checkpoint waits while it is unknown whether its run has finished or failed."""
+    return checkpoints_dir(run_dir) / ".held"
+
+
 def install(directory: Path, run_dir: str | Path, step: int, files: Mapping[str, Any]) -> None:
     """Write the manifest of a staged checkpoint, sync its files, and move it into place atomically."""
     final = checkpoint_path(run_dir, step)

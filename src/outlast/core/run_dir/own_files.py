@@ -117,7 +117,7 @@ _RUN_DIR = _compile(
             r"(?:after_training/)?users/[\w-]*[0-9a-f]{16}\.json",
             r"written/[0-9a-f]+\.prefetched/[0-9a-f]+",
             r"written/(?:arrival|(?:manifests|kept|undone|original|elsewhere)/.+)",
-            r"preparation/\w+\.lock",
+            r"preparation/\w+\.lock|checkpoints/\.held/.+",
             rf"hangs/{_MEMBER}\.\d+\.json",
             rf"machines/(?:{_POOL_FILES})",
             rf"other_sites/(?:{_MEMBER}|launch\.{_ID})\.jsonl",

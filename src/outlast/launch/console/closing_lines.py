@@ -70,9 +70,15 @@ class ClosingLines:
     def _describe_result(self, elapsed_s: float) -> str:
         groups = self._options.groups if self._options.nodes > 1 else len(self._pool.groups)
         return (
-            f"{self._end.reason}: {self._describe_step()}after {format_duration(elapsed_s)}, "
+            f"{self._describe_reason()}: {self._describe_step()}after {format_duration(elapsed_s)}, "
             f"{pluralize(groups, 'group')}, {pluralize(self._pool.restarts, 'restart')}; {self._where_to_look()}"
         )
+
+    def _describe_reason(self) -> str:
+        exception = (done_marker(self._loop.training_dir) or {}).get("exception")
+        if exception and self._end.code == EXIT_OK:
+            return f"{self._end.reason} with {exception}, which the script has caught"
+        return self._end.reason
 
     def _describe_step(self) -> str:
         """Return the step that the run has reached, followed by a space, or "" if this host can't tell."""

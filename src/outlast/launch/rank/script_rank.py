@@ -173,7 +173,7 @@ def _run_to_end(program: Program, after_training: AfterTraining, grace_s: float)
     """
     code = EXIT_OK
     try:
-        with after_training.muted_output:
+        with after_training.muted_output, launch_context.pending_end:
             run_with_threads(program)
     except SystemExit as e:
         if not e.code and (files := rank_files()):

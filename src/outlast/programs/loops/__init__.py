@@ -18,5 +18,5 @@ A resume with an allowed change also gets the script's new settings (`changed_se
 again (`changed_batches.py`), and may make a finished run longer (`extension.py`). `resume.py` decides which.
 
 A *pass* is one execution of a loop's body. A *training* lasts from the entry into a nest's outermost loop until the
-exit from it. Start reading at `runtime.py`.
+exit from it, which may be an exception (`caught_exceptions.py`). Start reading at `runtime.py`.
 """

@@ -18,8 +18,8 @@ from outlast.programs.loops.instrumentation import sites_of
 from outlast.programs.loops.training import ScriptTraining
 from outlast.utils.user_sources import is_user_module
 
-Ending = Literal["exhausted", "break", "return", "exit"]
-"""How a script can leave its outermost loop, other than by an error. A finished run leaves it in the same way."""
+Ending = Literal["exhausted", "break", "return", "exit", "exception"]
+"""How a script can leave its outermost loop, other than by a failure. A finished run leaves it in the same way."""
 
 P = ParamSpec("P")
 
@@ -61,7 +61,10 @@ class LoopRuntime:
             self.training.has_inner_exit_test |= is_next and has_exit_test
             return TrainingLoop(self, self.training) if is_next else PlainLoop()
         nest = next((nest for nest in self._nests if nest[0] == site), None)
-        if nest is None or (launch_context.has_begun and not launch_context.is_between_trainings):
+        if nest is None:
+            return PlainLoop()
+        launch_context.pending_end.close()
+        if launch_context.has_begun and not launch_context.is_between_trainings:
             return PlainLoop()
         return OutermostLoop(self, self._begin_training(nest))
 
@@ -257,21 +260,35 @@ class OutermostLoop(TrainingLoop):
         return self if self.has_ended else super().__enter__()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
-        """Finish the run, unless an exception has ended the loop."""
-        raised = error
+        """Finish the run, unless the loop has ended with a failure. A finished run's loop is left as it was then."""
+        failure = error
+        to_raise: BaseException | None = None
         try:
             super().__exit__(kind, error, trace)
-            if error is None or _is_clean_exit(error):
-                with self.runtime.interrupting():
-                    self._training.finish("exit" if error else self._ending)
-                error = None
+            with self.runtime.interrupting():
+                if self.has_ended:
+                    to_raise = self._earlier_exception()
+                ending = self._ending_by(error)
+                if ending:
+                    self._training.finish(ending)
+                    failure = None
         except (UserError, Ended, KeyboardInterrupt) as e:
-            error = e
-        self.runtime.end_training(error)
-        if error is not None and error is not raised:
-            raise error
-        if self._training.ending == "exit" and raised is None:
-            raise SystemExit
+            failure = to_raise = e
+        self.runtime.end_training(failure)
+        if to_raise is not None and to_raise is not error:
+            raise to_raise
+
+    def _ending_by(self, error: BaseException | None) -> Ending | None:
+        if error is None:
+            return self._ending
+        if _is_clean_exit(error):
+            return "exit"
+        return "exception" if self._training.end_with(error) else None
+
+    def _earlier_exception(self) -> BaseException | None:
+        if self._training.ending == "exception":
+            return self._training.earlier_exception()
+        return SystemExit() if self._training.ending == "exit" else None
 
     @_interrupting
     def exhaust(self) -> None:

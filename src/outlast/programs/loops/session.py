@@ -1,8 +1,10 @@
 """Opens and closes the engine of one training of a script: its settings, its event log, its signals and its end."""
 
+import shutil
 import time
 from collections.abc import Collection
 from contextlib import ExitStack
+from datetime import timedelta
 from functools import partial
 from typing import Any, cast
 
@@ -13,15 +15,20 @@ from outlast.core.engine.synchronous import Synchronous
 from outlast.core.engine.workload import TrainState, Workload, WorkSpec
 from outlast.core.events import SCRIPT_TRAINER
 from outlast.core.gradients.interface import Accumulator, Totals
-from outlast.core.lifecycle.outcome import outcome_of
+from outlast.core.lifecycle.outcome import Outcome, outcome_of
 from outlast.core.parallel import Ranks
-from outlast.errors import EXIT_OK, EXIT_STOPPED, UserError
+from outlast.core.parallel.collectives import set_timeout
+from outlast.core.run_dir.checkpoint_files import held_dir
+from outlast.errors import EXIT_OK, EXIT_STOPPED, UserError, exit_for_error
 from outlast.programs.api.run import open_events
 from outlast.programs.api.run_settings import RunSettings
 from outlast.programs.engine_setup import describe_launcher
 from outlast.programs.job_setup import describe_job
 from outlast.programs.loops.datasets import describe_datasets
 from outlast.utils.processes.signals import install_graceful_stop
+
+EXCEPTION_WAIT_S = 30.0
+"""How long a rank that has left its loops with an exception waits for the others to do the same."""
 
 
 class _NoAccumulator:
@@ -62,6 +69,7 @@ class Session:
 
     Attributes:
         until_closed: Holds what lasts for the training.
+        exception_name: The class of the exception with which the script has ended its training, or "".
     """
 
     def __init__(self, settings: RunSettings, ranks: Ranks) -> None:
@@ -71,6 +79,12 @@ class Session:
         self.engine = Engine(settings.config, events, ranks, LocalCoordinator, describe_launcher())
         self.until_closed = ExitStack()
         self.until_closed.callback(install_graceful_stop(self.engine.stop))
+        self.exception_name = ""
+        self._pending: Outcome | None = None
+        """The outcome if that exception is a failure after all, until that is known."""
+        self._leaving_ranks = ranks.apart()  # the other ranks may be in any collective when this one leaves
+        if self._leaving_ranks.group is not None:
+            set_timeout(self._leaving_ranks.group, timedelta(seconds=EXCEPTION_WAIT_S))
 
     def resume(self, state: TrainState, packages: Collection[str]) -> None:
         """Give a state the newest checkpoint, if there is one.
@@ -84,6 +98,7 @@ class Session:
         engine.attach(state, _ScriptWorkload(self._settings.checkpoint_interval), Synchronous)
         for line in self._settings.warnings:
             engine.log(line)
+        self._remove_held_checkpoint()  # which a killed process may have left
         engine.resume(describe_job(engine, partial(describe_datasets, packages)))
         engine.check_disk_space(engine.tensors())
 
@@ -95,21 +110,82 @@ class Session:
         """Undo the end of the run, which loading its last checkpoint has set."""
         self.engine.override_settings(self._settings.config)
 
+    def hold_back_end(self, error: BaseException) -> bool:
+        """Make the end depend on how the script goes on, if all ranks have raised an exception without a stop.
+
+        The last checkpoint is written now, while the state and the ranks are there. But it replaces no other, and the
+        run isn't finished, until the script has succeeded or begun another training. So a script that fails, or is
+        killed before then, resumes inside its loops.
+        """
+        engine = self.engine
+        try:
+            endings = self._leaving_ranks.all([engine.step, type(error).__name__, engine.stop.requested])
+        except RuntimeError:  # another rank has failed, or trains on
+            return False
+        if engine.stop.requested or any(each != endings[0] for each in endings):
+            return False
+        self._pending = outcome_of(error)
+        engine.checkpoints.writer.holds_back = True
+        return True
+
     def store_last_step(self, uploads: bool = True) -> None:
         """Write a checkpoint of the last step, wait for its upload unless told not to, and mark a finished run."""
         marker: dict[str, Any] = {"time_s": time.time(), "leader": launch_context.group}
-        self.engine.finish(uploads=uploads, **marker)
+        if self.exception_name:
+            marker["exception"] = self.exception_name
+        is_final = self._pending is None
+        self.engine.finish(uploads=uploads and is_final, mark_done=is_final, **marker)
 
     def close(self, error: BaseException | None) -> None:
-        """Log the outcome of a training that an error has ended, or that is finished."""
-        engine = self.engine
+        """Log the outcome of a training that an error has ended, or that is finished, once that is certain."""
+        self.until_closed.close()
+        if error or not self._pending:
+            self._end_with(error)
+            return
+        launch_context.has_finished = True
+        self.engine.ranks.disband()
+        launch_context.pending_end.push(lambda kind, error, trace: self._conclude(error))
+
+    def _conclude(self, later_error: BaseException | None) -> None:
+        """Finish the run or give up its last checkpoint, given what has ended the code after the exception."""
+        failure, self._pending = self._pending, None
+        assert failure
+        if later_error and not _confirms_end(later_error):
+            self._log_end(failure)
+            return
+        try:
+            if self.engine.ranks.rank == 0:
+                self.engine.checkpoints.writer.install_held()
+                self.store_last_step()
+        except UserError as e:
+            self._end_with(e)
+            raise exit_for_error(e) from None
+        self._log_end(outcome_of(None))
+
+    def _end_with(self, error: BaseException | None) -> None:
         outcome = outcome_of(error)
         if isinstance(error, UserError) and outcome.code != EXIT_STOPPED:
-            engine.events.emit("refused", reason=outcome.reason)
+            self.engine.events.emit("refused", reason=outcome.reason)
+        self._log_end(outcome)
+
+    def _log_end(self, outcome: Outcome) -> None:
+        engine = self.engine
+        self._remove_held_checkpoint()
         launch_context.run_exit_code = outcome.code
+        launch_context.run_error = outcome.reason if outcome.code else ""
         launch_context.has_finished = outcome.code == EXIT_OK
-        self.until_closed.close()
         engine.events.emit("exit", code=outcome.code, step=engine.step, reason=outcome.reason)
         engine.events.close()
         if outcome.code == EXIT_OK and launch_context.script_end:
             launch_context.script_end.choose(engine, True)
+
+    def _remove_held_checkpoint(self) -> None:
+        if self.engine.ranks.rank == 0:
+            shutil.rmtree(held_dir(self.engine.run_dir), ignore_errors=True)
+
+
+def _confirms_end(later_error: BaseException) -> bool:
+    """Return whether a script that has caught an exception has exited with 0, or was stopped after handling it."""
+    if not isinstance(later_error, SystemExit):
+        return False
+    return not later_error.code or (later_error.code == EXIT_STOPPED and not later_error.__context__)

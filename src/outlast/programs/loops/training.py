@@ -29,6 +29,7 @@ from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.diverted_writes import diverting_writes
 from outlast.programs.effects.muted_output import MutedOutput
 from outlast.programs.job_setup import check_code
+from outlast.programs.loops.caught_exceptions import describe_exception, may_end_training, rebuild_exception
 from outlast.programs.loops.changed_batches import BatchChanges, batch_size_of, length_of
 from outlast.programs.loops.changed_settings import InitialSettings
 from outlast.programs.loops.cursor import Cursor
@@ -65,9 +66,9 @@ class ScriptTraining:
     Attributes:
         cursor: The positions of the loops, once `start` has returned.
         ending: How the outermost loop was left, in this process or in an earlier one, or "".
-        returned: Holds the "value" that a `return` in that loop has given. The tracker saves it.
         has_inner_exit_test: Whether an inner loop is known to have an `if` statement that ends it.
         last_exit: Has the place from which a longer run would continue.
+        returned: Holds the "value" that a `return` in that loop has given, or its "exception". The tracker saves it.
         steps_after_stop: Exists once a stop's checkpoint is written.
     """
 
@@ -560,6 +561,20 @@ class ScriptTraining:
         self.ending = ending
         self._tracker.program.frames.release_values()
         write_rngs(resume.loaded.rngs)
+
+    def end_with(self, error: BaseException) -> bool:
+        """Return whether an exception that has left the outermost loop may end the run, and prepare `finish` if so."""
+        if self.cursor.is_returning or not (may_end_training(error) and self._session.hold_back_end(error)):
+            return False
+        self.returned["exception"] = describe_exception(error)
+        self._session.exception_name = type(error).__name__
+        return True
+
+    def earlier_exception(self) -> BaseException:
+        """Return the exception with which an earlier process has ended the run. Raises `UserError` if it is unknown."""
+        error = rebuild_exception(self.returned["exception"])
+        self._session.exception_name = type(error).__name__
+        return error
 
     def close(self, error: BaseException | None) -> None:
         """Remove the hooks, and log the outcome of a training that an error has ended, or that is finished."""

@@ -143,6 +143,57 @@ finish(model, scores)
     assert result(tmp_path) == plain_result(tmp_path) and "trainings/3/checkpoints/step-00000004" in out
 
 
+EARLY_STOPS = """
+scores = []
+for fold in range(2):
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    try:
+        for i, x in enumerate(loader):
+            update(x)
+            fault((fold, i) == (1, 4), "in the loop")
+            if i == 4:
+                raise LookupError(i)
+    except LookupError as e:
+        scores.append(e.args)
+    model.module[0].weight.data /= 2
+    print(fold, file=open(f"log{torch.distributed.get_rank()}", "a"))
+    fault(fold == 0, "between")
+fault(True, "after")
+finish(model, scores)
+torch.distributed.destroy_process_group()
+"""
+
+
+def test_ranks_end_their_trainings_with_exceptions_and_are_killed_after_those(tmp_path: Path) -> None:
+    write(tmp_path, DDP + EARLY_STOPS)
+    options = ("--ranks-per-group=2", f"--checkpoint.store={tmp_path}/store")
+    torchrun = ("-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}")
+    expected = plain_result(tmp_path, *torchrun)
+    for host, restarts in (("first", 3), ("second", 0)):
+        code, out = launch(tmp_path, *options, host=host)
+        assert code == EXIT_OK and "finished with LookupError" in out and "warning" not in out, out
+        assert f"{restarts} restarts" in out and result(tmp_path, host) == expected, out
+        assert (tmp_path / host / "log0").read_text() == "0\n1\n"
+    assert outlast("audit", "store", cwd=tmp_path).returncode == EXIT_OK
+
+
+def test_a_stop_after_a_caught_exception_loses_no_step(tmp_path: Path) -> None:
+    loop = "try:\n    for i, x in enumerate(loader):\n        update(x)\n        assert i < 4\nexcept AssertionError:\n"
+    stop = """    pass
+if "FAULTS" in os.environ and not os.path.exists("../stopped"):
+    import json, time
+    os.mknod("../stopped")
+    os.kill(json.load(open("run/job.json"))["pid"], signal.SIGTERM)
+    time.sleep(300)
+finish(model)
+"""
+    write(tmp_path, loop + stop)
+    code, out = launch(tmp_path, f"--checkpoint.store={tmp_path}/store")
+    assert code == EXIT_STOPPED, out
+    code, out = launch(tmp_path, f"--checkpoint.store={tmp_path}/store", host="second")
+    assert code == EXIT_OK and "step-00000005" in out and result(tmp_path, "second") == plain_result(tmp_path), out
+
+
 @pytest.mark.parametrize("host", ["first", "second"])
 def test_the_code_between_trainings_prints_once(tmp_path: Path, host: str) -> None:
     text = """
