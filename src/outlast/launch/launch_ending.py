@@ -117,12 +117,15 @@ class LaunchEnding:
         progress = self._loop.progress
         groups = self._pool.groups
         exits = restart_policy.end_of_run(group.outcome for group in groups)
+        own_resume = options.script_options.own_resume
+        if own_resume and cause.code == EXIT_STOPPED:  # such a script may answer a stop by exiting with 0
+            exits = None
         is_trained = cause.code == EXIT_OK or (
             cause.code == EXIT_STOPPED and exits is not None and exits.code == EXIT_OK
         )
         if is_standing_by and not is_trained:  # the other launch has the steps and the outputs
             return EndedLaunch(cause)
-        has_local_script = options.is_script and options.nodes == 1
+        has_local_script = options.is_script and options.nodes == 1 and not own_resume
         has_pool_ended = self.pool_result is not None
         has_events = has_pool_ended or any(self._loop.run_dir.glob("events/g*"))
         marker = checkpoint_files.done_marker(self._loop.training_dir)
@@ -179,6 +182,8 @@ class LaunchEnding:
             self._loop.log(error if error == self._outputs.results_error else warning)
             with suppress(OSError):
                 self._unsent_results = self._outputs.unsent_results()
+            if self._pool.options.script_options.own_resume:
+                self._unsent_results = ["the script's newest files"]
         elif isinstance(effect, effects.CopyOutputs):
             self._loop.log(self._outputs.summary)
         return error

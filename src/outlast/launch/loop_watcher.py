@@ -41,6 +41,8 @@ def first_plan(options: LaunchOptions, run_dir: Path) -> LoopPlan | None:
         UserError: The run has loops that this launch can't resume, or its store can't be read.
     """
     script_options = options.script_options
+    if script_options.own_resume and describe_obstacle(options):
+        raise ConfigError(f"--own-resume runs the script as it is, and {describe_obstacle(options)}")
     if not options.is_script or script_options.find_loops is False or script_options.survive_arguments() is None:
         return None
     obstacle = describe_obstacle(options)
@@ -73,7 +75,7 @@ def describe_obstacle(options: LaunchOptions) -> str:
 
 def options_for(plan: LoopPlan | None, options: LaunchOptions) -> LaunchOptions:
     """Return the options with the numbers of groups and ranks that a plan needs."""
-    if not (plan and plan.nests):
+    if not ((plan and plan.nests) or options.script_options.own_resume):
         return options
     ranks = options.script_options.data_parallel or options.ranks
     explicit = {key for key, origin in options.origins.items() if origin.is_explicit}

@@ -35,7 +35,8 @@ class Standby:
 
     def poll(self) -> None:
         """Stop or start the groups, if that is due."""
-        if self._loop.progress.reached:  # a group has compared its settings with the store's
+        # A group has compared its settings with the store's, or has none to compare.
+        if self._loop.progress.reached or self._pool.options.script_options.own_resume:
             self._lease.accept()
         conflict = self._lease.conflict
         if self.is_waiting:

@@ -431,6 +431,8 @@ def _plan_uploads(
             plan.has_postponed = True
         elif is_complete:
             plan.uploads.append(file)
+        elif not history.steps:  # the script resumes by itself, perhaps from a file that this one replaces
+            plan.has_postponed = True
     return plan
 
 

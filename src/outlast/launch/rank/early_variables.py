@@ -40,7 +40,8 @@ def watch_early_variables() -> None:
             if builtins.__import__ is import_and_watch:  # unless a library has wrapped this function in turn
                 builtins.__import__ = original_import
             changed = _changes_since(initial)
-            if changed and os.getpid() == pid and not launch_context.has_begun:
+            has_trained = launch_context.has_begun and not launch_context.plan.options.own_resume
+            if changed and os.getpid() == pid and not has_trained:
                 start_requests.request_start(changed)
         return original_import(name, globals, locals, fromlist, level)
 

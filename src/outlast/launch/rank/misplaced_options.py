@@ -36,6 +36,7 @@ _DISTINCTIVE_OPTIONS = {
     "allow_change",
     "survive",
     "no_survive",
+    "own_resume",
 }
 """The options that get the warning even if the script doesn't use `argparse`. Others may well be the script's own."""
 _ALL_OPTIONS = {*_DISTINCTIVE_OPTIONS, *SCRIPT_TYPES, *types_of(LaunchConfig)}

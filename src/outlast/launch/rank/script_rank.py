@@ -16,6 +16,7 @@ import os
 import signal
 import socket
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -48,7 +49,8 @@ from outlast.launch.rank.rank_setup import (
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.child_processes import prepare_children
 from outlast.launch.rank.unmodified.output_watch import watch_outputs
-from outlast.launch.rank.unmodified.supervision import has_started, prepare_script
+from outlast.launch.rank.unmodified.plain_loop import OWN_RESUME_REMEDY
+from outlast.launch.rank.unmodified.supervision import has_started, prepare_own_resume, prepare_script
 from outlast.launch.rank.unmodified.torchft_scripts import describe_missing_variable
 from outlast.programs.effects.diverted_writes import diverting_writes
 from outlast.programs.records.script_start import ScriptStart
@@ -81,6 +83,8 @@ def run_script(plan: RankPlan) -> int:
         host_resources.watch_trainer_devices(run_dir)
     try:
         with watching_arguments(launch_context):
+            if plan.options.own_resume:
+                return _run_with_own_resume(plan, start)
             return run_program(plan, start, functools.partial(prepare_script, plan))
     except SystemExit as e:
         if plan.placement and launch_context.has_finished and e.code == EXIT_STOPPED:
@@ -94,6 +98,7 @@ def run_program(plan: RankPlan, start: ScriptStart, prepare: Callable[[], AfterT
     program = plan.program
     assert program
     _set_up_process(plan, start)
+    began_ns = time.time_ns()
     try:
         after_training = prepare()
         watch_early_variables()
@@ -110,8 +115,26 @@ def run_program(plan: RankPlan, start: ScriptStart, prepare: Callable[[], AfterT
             raise
         code = EXIT_OK
     if not launch_context.has_begun:
-        raise UserError(f"{program.target} exited without calling outlast.run{_explain_missing_run(plan)}")
+        message = f"{program.target} exited without calling outlast.run{_explain_missing_run(plan)}"
+        if plan.outputs:
+            from outlast.launch.rank.unmodified.unmanaged_files import store_earlier_files  # with the code for stores
+
+            message += ". The store gets its files anyway" if store_earlier_files(began_ns) else ""
+        raise UserError(f"{message}. {OWN_RESUME_REMEDY}" if plan.placement else message)
     return code
+
+
+def _run_with_own_resume(plan: RankPlan, start: ScriptStart) -> int:
+    """Run a program that resumes by itself, as `python` or torchrun would. `SystemExit` propagates."""
+    from outlast.launch.rank.unmodified.unmanaged_files import begin_own_resume  # it loads the code for stores
+
+    assert plan.program
+    _set_up_process(plan, start)
+    prepare_own_resume(plan)
+    begin_own_resume(plan.program.args)
+    watch_early_variables()
+    plan.program.run()
+    return EXIT_OK
 
 
 def _protect_files_of_peers() -> None:

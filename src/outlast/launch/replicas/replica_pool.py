@@ -256,7 +256,7 @@ class ReplicaPool:
 
     def check_common_error(self) -> LaunchResult | None:
         """Return a failed result if all groups have raised the same exception before the first step."""
-        if self._loop.progress.committed.total():
+        if self._loop.progress.committed.total() or self.options.script_options.own_resume:  # which reports no steps
             return None
         return restart_policy.check_common_error([g.raised for g in self.present()])
 

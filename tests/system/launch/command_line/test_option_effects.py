@@ -261,6 +261,9 @@ ELSEWHERE = {
         f"{FT}divide_evaluation": "test_turning_division_off_changes_no_metric"
     },
     "programs/loops/test_launch.py": {"--find-loops": "test_finding_loops_can_be_forbidden_or_forced"},
+    "launch/rank/unmodified/test_own_resume.py": {
+        "--own-resume": "test_a_script_resumes_by_itself_after_failures_and_on_another_host"
+    },
     "programs/api/test_rechecks.py": {f"{FT}max_rollback_s": "test_the_rollback_budget_applies_to_scripts"},
     "gpu/test_custom_loops.py": {"--gpus-per-rank": "test_a_model_that_spans_gpus_is_launched_and_healed"},
     "gpu/test_launch.py": {f"{FT}process_group": "test_a_kill_changes_no_bit"},

@@ -20,7 +20,7 @@ from outlast.config.context.loop_plan import LoopPlan
 from outlast.core.parallel import first_line
 from outlast.errors import UserError
 from outlast.launch.rank.unmodified.detection import imports_outlast
-from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, reject
+from outlast.launch.rank.unmodified.plain_loop import OWN_RESUME_REMEDY, TRAINER_MODULES, UnresumableTime, reject
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
 from outlast.launch.replicas.start_requests import wait_for_restart
 from outlast.programs.loops import source
@@ -58,7 +58,7 @@ class OwnLoops:
         self._patches = ExitStack()
         """Holds what stays replaced for the life of the process."""
         self._num_steps = 0
-        self._has_warned = False
+        self._unresumable_time = UnresumableTime()
 
     def install(self, before_training: Callable[[], None]) -> None:
         """Install the hooks, before the script runs. `before_training` is called when it enters known loops."""
@@ -107,7 +107,7 @@ class OwnLoops:
         if not self._is_forced and _is_in_trainer():
             return
         if not (loops := self._finder.nest_of_step(optimizer)):
-            launch_context.why_unmanaged = (
+            self._on_unresumable_update(
                 "makes its optimizer steps in no `for` or `while` loop that outlast can resume: expected one that is "
                 "in a source file, and that begins after the optimizer is created"
             )
@@ -124,20 +124,26 @@ class OwnLoops:
         if not obstacle:
             self._add_nest(loops)
         self._num_steps += 1
-        launch_context.why_unmanaged = f"trains in its own loop, {loops[-1]}, but {obstacle}"
-        if self._num_steps > MAX_WARM_UP_STEPS:
-            reject(f"the script {launch_context.why_unmanaged}. If that is a warm-up, pass --find-loops false")
+        why = f"trains in its own loop, {loops[-1]}, but {obstacle}"
+        self._on_unresumable_update(why, is_too_long=self._num_steps > MAX_WARM_UP_STEPS)
 
     def _on_later_loops(self, loops: list[FoundLoop]) -> None:
-        """Start again with one more nest, or else warn that its steps have no checkpoints."""
+        """Start again with one more nest, or if that is impossible, reject a long training in it."""
         is_known = tuple(loop.site for loop in loops) in self._plan.nests
         if is_known and not launch_context.has_begun:
             reject(f"the script's loop {loops[0]} can't be rewritten: expected Python to load its module from source")
         if not (is_known or _describe_obstacle(loops)) and launch_context.plan.allows_several_trainings:
             self._add_nest(loops)
-        if not self._has_warned:
-            self._has_warned = True
-            logger.warning(f"warning: the steps in {loops[-1]} get no checkpoints, so a restart repeats them all")
+        obstacle = _describe_obstacle(loops) or "that can't be a training of its own: launch it separately"
+        self._on_unresumable_update(f"trains again in {loops[-1]}, but {obstacle}")
+
+    def _on_unresumable_update(self, why: str, is_too_long: bool = False) -> None:
+        """Note why an update gets no checkpoint, and reject the script once that is more than a warm-up."""
+        launch_context.why_unmanaged = why
+        if self._unresumable_time.add_update() and launch_context.config.checkpoint.enable:
+            is_too_long = launch_context.has_begun or not imports_outlast()
+        if is_too_long:
+            reject(f"the script {why}. If that is a warm-up, pass --find-loops false. {OWN_RESUME_REMEDY}")
 
     def _add_nest(self, loops: list[FoundLoop]) -> NoReturn:
         inside_out = " in ".join(map(str, reversed(loops)))

@@ -10,6 +10,7 @@ import socket
 import struct
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -42,14 +43,37 @@ _TUNERS = {
 }
 """Modules that undo the steps of their trials."""
 _WRAP = "wrap the loop in `with outlast.run(…) as run:`, as `outlast docs own-loop` shows"
+OWN_RESUME_REMEDY = "To run it without checkpoints, with restarts and stored files, pass --own-resume"
+MAX_UNRESUMABLE_S = 40.0
+"""A script is rejected once it has trained for this long without checkpoints. Less may be a warm-up or a probe."""
 _TIMEOUT_S = 30.0
 _rank_pid = 0
 """The rank's process id, in the rank and its forks."""
 _on_run_in_rank: Callable[[], None] = lambda: None  # noqa: E731
 
-Evidence = Literal["step", "child", "framework", "run", "hang"]
-"""What a process has observed: an optimizer step of the rank, of a child or of a framework, `outlast.run`, or a futile
-rendezvous."""
+Evidence = Literal["step", "child", "long", "framework", "run", "hang"]
+"""What a process has observed: an optimizer step of the rank or of a child, a child's long training, a step of a
+framework, `outlast.run`, or a futile rendezvous."""
+
+
+class UnresumableTime:
+    """Adds up the time between the updates that get no checkpoints."""
+
+    def __init__(self) -> None:
+        self._total_s = 0.0
+        self._updated_at: float | None = None
+
+    def add_update(self) -> bool:
+        """Note an update, and return whether the script has now trained for too long."""
+        now = time.monotonic()
+        if self._updated_at is not None:
+            # A single pause may lie between two warm-ups, and only a second one shows that the steps are slow.
+            self._total_s += min(now - self._updated_at, MAX_UNRESUMABLE_S / 2)
+        self._updated_at = now
+        return self._total_s >= MAX_UNRESUMABLE_S
+
+
+_time_in_child = UnresumableTime()
 
 
 def supervise_training(may_warm_up: Callable[[], bool], on_run: Callable[[], None] = lambda: None) -> None:
@@ -87,10 +111,12 @@ def _serve(listener: socket.socket, may_warm_up: Callable[[], bool]) -> None:
             peer.settimeout(_TIMEOUT_S)
             evidence, _, message = os.fsdecode(peer.recv(1 << 16)).partition(" ")
             is_training = evidence == "run" or (evidence == "framework" and not may_warm_up())
+            context = sys.modules[_CONTEXT_MODULE].launch_context
+            is_training |= evidence == "long" and context.plan.loops is not None and not may_warm_up()
             if evidence == "hang" or (is_training and not _has_run()):
-                reject(message)
+                reject(message if evidence == "run" else f"{message}. {OWN_RESUME_REMEDY}")
             if evidence == "child":
-                sys.modules[_CONTEXT_MODULE].launch_context.why_unmanaged = message.removeprefix("the program ")
+                context.why_unmanaged = message.removeprefix("the program ")
             if not _has_run():
                 warning = (
                     "warning: the script made an optimizer step outside outlast.run, so each group trains its own "
@@ -129,8 +155,12 @@ def _on_step(*_: object) -> None:
         _report_child("framework")
     elif callers & _FABRIC_OPTIMIZERS:
         _report("framework", f"a Fabric optimizer made a step, so each group would train its own model: {_WRAP}")
-    elif not callers & _TUNERS:
-        _report("step", "") if os.getpid() == _rank_pid else _report_child("child")
+    elif callers & _TUNERS:
+        return
+    elif os.getpid() == _rank_pid:
+        _report("step", "")
+    else:
+        _report_child("long" if _time_in_child.add_update() else "child")
 
 
 def _report_child(evidence: Evidence) -> None:

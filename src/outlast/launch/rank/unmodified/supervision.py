@@ -9,6 +9,7 @@ from typing import Any
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.rank_plan import RankPlan
+from outlast.config.sources.precedence import Origin
 from outlast.config.sources.torchtitan_args import is_torchtitan_train
 from outlast.frameworks.callback_setup import RECORDS, initialize_once
 from outlast.launch.rank.unmodified.after_training import AfterTraining
@@ -18,7 +19,7 @@ from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.listing_order import order_listings
 from outlast.launch.rank.unmodified.output_dirs import OutputDirs
 from outlast.launch.rank.unmodified.own_loops import OwnLoops
-from outlast.launch.rank.unmodified.plain_loop import supervise_training
+from outlast.launch.rank.unmodified.plain_loop import reject, supervise_training
 from outlast.launch.rank.unmodified.rank_lookups import hide_torchrun_variables
 from outlast.launch.rank.unmodified.temporary_names import TemporaryNames
 from outlast.launch.rank.unmodified.torchft_scripts import reject_managers
@@ -106,6 +107,16 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     if launch_context.config.fault_tolerance.enable:  # not in a replay
         supervise_training(lambda: imports_outlast() or has_started(run_dir), own_loops.on_other_training)
     return after_training
+
+
+def prepare_own_resume(plan: RankPlan) -> None:
+    """Seed this process for a program that resumes by itself, and install nothing else."""
+    rank_env = RankEnv.from_env()
+    if plan.options.default_seed is not None:
+        use_default_seed(plan.options.default_seed, announces=rank_env.rank == 0)
+    if rank_env.size == 1 and not plan.origins.get("ranks_per_group", Origin.DEFAULT).is_explicit:
+        hide_torchrun_variables()
+    launch_context.before_run = partial(reject, "the script calls outlast, which resumes it: omit --own-resume")
 
 
 def has_started(run_dir: Path) -> bool:
