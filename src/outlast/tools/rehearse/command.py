@@ -7,6 +7,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,19 +16,17 @@ from outlast.config.sources.parser import Sources
 from outlast.core.events import read_events
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UserError
 from outlast.launch.command_line import torchrun_flags
-from outlast.programs.records.loop_files import read_loop_plan
 from outlast.tools.rehearse.launcher import launch
 from outlast.tools.rehearse.original import compare_steps, read_records
-from outlast.tools.rehearse.report import epoch_ends, format_report, own_loops_json, to_json
-from outlast.tools.rehearse.request import STATE, RehearsalRequest
-from outlast.tools.rehearse.verdict import Verdict, judge, judge_own_loops, select, select_updates
+from outlast.tools.rehearse.own_loop_runs import rehearse_own_loops
+from outlast.tools.rehearse.report import epoch_ends, format_report, to_json
+from outlast.tools.rehearse.request import MARK, MIN_STEPS, STATE, RehearsalRequest
+from outlast.tools.rehearse.verdict import Verdict, judge, select
 from outlast.tools.replay.command import add_sandbox_arguments, interrupt
 from outlast.utils.messages.cli_args import Parser
 from outlast.utils.processes.signals import handle_stop_signals, ignore_stop_signals
 from outlast.utils.user_program import Program, split_program
 
-MIN_STEPS = 6
-"""Two steps before the kill, so that the optimizer has a state, two up to the stop, and two after the resume."""
 _EXIT_CODES = {
     "identical": EXIT_OK,
     "consistent": EXIT_OK,
@@ -47,7 +46,8 @@ _OVERRIDES = (
 _TRAINER_OVERRIDES = ("--job.callbacks=", "--metrics.backends=", "--metrics.enable_wandb=false")
 _USAGE = "outlast rehearse [SCRIPT.py | -m MODULE] [OPTIONS] [LAUNCH OPTIONS] [-- ARGS]"
 _DESCRIPTION = """Run a program's first steps twice on this host: undisturbed, and with a kill, a heal, a stop and a
-resume. It takes the options of `outlast launch`, and runs in a sandbox that discards its files and denies uploads."""
+resume. A script with its own loop is compared with the plain script, including its files. It takes the options of
+`outlast launch`, and runs in a sandbox that discards its files and denies uploads."""
 _EPILOG = """Exit code: 0 if the weights are identical, or in semi-synchronous training consistent; 1 if they differ
 or a run fails; 2 if they can't be compared."""
 
@@ -136,7 +136,7 @@ def _make_report(request: RehearsalRequest, scripts: "_Scripts", as_json: bool) 
         interrupted = Verdict("inconclusive", 0, reason="The rehearsal was interrupted")
         if report:
             _print(report | {"original": asdict(interrupted)}, as_json)
-        elif select(plain, STATE) and not select_updates(plain):
+        elif select(plain, STATE) and not select(plain, MARK):
             _print(to_json(interrupted, plain, [], read_events(request.scratch)), as_json)
         raise
     return report
@@ -174,8 +174,8 @@ def _rehearse(
         hints = "--verbose shows its output; --allow-network and --allow-write DIR let it download and cache"
         suffix = f" ({hints})" if select(plain, "died") else ""
         raise UserError(f"can't rehearse: {failure}{suffix}")
-    if select_updates(plain):
-        return _rehearse_own_loops(request, args, plain, failure, verbose), 0
+    if select(plain, MARK):
+        return rehearse_own_loops(request, args, plain, partial(_run, verbose=verbose)), 0
     last = max(select(plain, STATE), key=lambda event: event["step"], default={})
     steps = last.get("step", 0)
     observed = read_events(request.scratch)
@@ -192,35 +192,6 @@ def _rehearse(
     failure = failure or _run(request, args, disturbed, "resuming", verbose)
     observed += read_events(request.scratch)
     return to_json(judge(plain, disturbed, failure), plain, disturbed, observed), last.get("samples", 0)
-
-
-def _rehearse_own_loops(
-    request: RehearsalRequest, args: list[str], undisturbed: list[dict[str, Any]], failure: str, verbose: bool
-) -> dict[str, Any]:
-    """Run a script that has turned out to have its own loops without outlast, then with faults. Return the report.
-
-    Raises:
-        UserError: The script ends too early.
-    """
-    updates = select_updates(undisturbed)
-    steps = updates[-1]["step"]
-    if not failure and steps < MIN_STEPS:
-        raise UserError(f"the program ends after step {steps}: a rehearsal needs at least {MIN_STEPS}, so train longer")
-    observed = read_events(request.scratch)
-    plain = list[dict[str, Any]]()
-    disturbed = list[dict[str, Any]]()
-    request = replace(request, last_step=steps)
-    faults = replace(request, kill_after=(steps - 2) // 3, stop_after=max(2 * steps // 3, MIN_STEPS - 1))
-    end = args.index("--") if "--" in args else len(args)
-    shape = ["--groups=1", f"--ranks-per-group={select(undisturbed, 'start')[0]['ranks']}"]
-    shaped, untouched = ([*args[:end], *shape, *flags, *args[end:]] for flags in ([], ["--no-survive"]))
-    plan = read_loop_plan(request.run_dir)
-    without = replace(request, plain_updates=len(updates), hides_rank=bool(plan and plan.hides_rank))
-    failure = failure or _run(without, untouched, plain, "training again, without outlast", verbose)
-    failure = failure or _run(faults, shaped, disturbed, "training again, with a kill and a stop", verbose)
-    failure = failure or _run(request, shaped, disturbed, "resuming", verbose)
-    observed += read_events(request.scratch)
-    return own_loops_json(judge_own_loops(plain, undisturbed, disturbed, failure), steps, observed)
 
 
 @dataclass(frozen=True)

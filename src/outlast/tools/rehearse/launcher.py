@@ -14,10 +14,10 @@ from typing import Any
 
 from outlast.config.context.launch_context import launch_context
 from outlast.core.events import EventTail
-from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.launch.script import launch_command
 from outlast.tools.rehearse.observations import Observer
-from outlast.tools.rehearse.request import REQUEST, STATE, VICTIM, RehearsalRequest
+from outlast.tools.rehearse.request import MARK, REQUEST, STATE, VICTIM, RehearsalRequest
 from outlast.tools.rehearse.verdict import select
 from outlast.tools.replay import sandbox
 from outlast.tools.replay.mirror import Mirror
@@ -60,27 +60,33 @@ def launch(request: RehearsalRequest, args: Sequence[str], events: list[dict[str
         process = subprocess.Popen(command, stdin=no_input, stdout=out, cwd=view, env=env, start_new_session=True)
         stack.callback(_abort, process)
         deadline = time.monotonic() + MIN_STALL_S
-        groups = 0
-        at_end = set[int]()
+        num_reporters = 0
+        at_end = set[tuple[int, int]]()
         while time.monotonic() < deadline:
             time.sleep(POLL_S)
             code = process.poll()  # first, so that no event is missed
             events += (new := tail.read())
             for event in new:
-                groups = event["groups"] if event["kind"] == "launch" else groups
-                if event["kind"] in ("unit", STATE):
+                if event["kind"] == "launch":  # only a script with its own loops has a report from each rank
+                    num_reporters = event["ranks" if request.has_own_loops else "groups"]
+                if event["kind"] in ("unit", STATE, MARK):
                     deadline = time.monotonic() + MIN_STALL_S
-                if event["kind"] == STATE and event["is_last"] and len(at_end := at_end | {event["group"]}) == groups:
-                    return ""
+                if event["kind"] == STATE and event["is_last"]:
+                    at_end.add((event["group"], event["rank"] if request.has_own_loops else 0))
+                    if len(at_end) == num_reporters:
+                        return ""
                 if event["kind"] == "died" and not _is_planned(event, request, events):
                     events += tail.read()
                     return _explain(event, request, events)
             if code is not None:
-                return "" if code == EXIT_STOPPED else _last_line(log) or f"the launcher exited with code {code}"
+                is_expected = code == EXIT_STOPPED or (code == EXIT_OK and request.has_own_loops)
+                return "" if is_expected else _last_line(log) or f"the launcher exited with code {code}"
     return f"it made no progress for {format_duration(MIN_STALL_S)}"
 
 
 def _is_planned(death: dict[str, Any], request: RehearsalRequest, events: list[dict[str, Any]]) -> bool:
+    if death["code"] == EXIT_OK:
+        return request.has_own_loops
     if death["code"] == EXIT_STOPPED:
         return bool(request.stop_after) or request.recorded_samples is not None
     return death is select(events, "died")[0] and death["group"] == VICTIM and request.kill_marker.exists()

@@ -46,7 +46,7 @@ def run_rehearsal(values: dict[str, Any]) -> int:
     mirror = Mirror(request.mirror_dir, request.run_dir, request.writable)
     mirror.denial = "the program deletes or moves {}, which a rehearsal must keep: give it a new output directory"
     launch_context.locate_save = mirror.copy_into_view
-    if request.plain_updates or (values["loops"] and values["loops"]["nests"]):
+    if request.has_own_loops or (values["loops"] and values["loops"]["nests"]):
         from outlast.tools.rehearse.own_loops import rehearse_own_loops  # other programs load none of that
 
         values = rehearse_own_loops(request, values)

@@ -12,7 +12,8 @@ from rich.filesize import decimal
 from outlast.audit import audit
 from outlast.core.events import known_steps
 from outlast.programs.state.tracking.ownership import summarize
-from outlast.tools.rehearse.request import CLOCK, MESSAGE, STATE, VICTIM
+from outlast.tools.rehearse.file_comparison import FileComparison
+from outlast.tools.rehearse.request import CLOCK, MARK, MESSAGE, STATE, VICTIM, RehearsalRequest
 from outlast.tools.rehearse.verdict import Events, Verdict, differing_variables, find_faults, select
 from outlast.utils.messages.formatting import pluralize
 from outlast.utils.messages.log import split_label
@@ -60,15 +61,25 @@ def to_json(verdict: Verdict, plain: Events, disturbed: Events, observed: Events
             "clock_readings": sorted({event["place"] for event in select(observed, CLOCK)}),
         },
         "original": None,
+        "files": None,
         "costs": costs,
     }
 
 
-def own_loops_json(verdict: Verdict, steps: int, observed: Events) -> dict[str, Any]:
+def own_loops_json(
+    verdict: Verdict, request: RehearsalRequest, plain: Events, observed: Events, files: FileComparison
+) -> dict[str, Any]:
     """Return the report for a script that has its own loops. It has no costs, because it has no peers."""
     warnings, notices = _sort_messages(observed)
-    coverage = {"steps": steps, "total_steps": None, "epoch_ends": None, "epoch_batches": None, "clock_readings": []}
-    original = replace(verdict, reason="the script itself, without outlast, was compared after each update")
+    ends = {event["step"] - 1 for event in select(plain, MARK, begins_epoch=True)}
+    coverage = {
+        "steps": request.last_step,
+        "total_steps": None if select(plain, STATE) else request.last_step,
+        "epoch_ends": sorted(ends - {0}),
+        "epoch_batches": request.epoch_batches if select(plain, MARK, is_shortened=True) else None,
+        "clock_readings": [],
+    }
+    original = replace(verdict, reason="the plain script's weights and loss were compared at each backward pass")
     return asdict(verdict) | {
         "faults": dict.fromkeys(("kill", "heal", "stop", "resume")),
         "saved": [],
@@ -76,6 +87,7 @@ def own_loops_json(verdict: Verdict, steps: int, observed: Events) -> dict[str, 
         "notices": notices,
         "coverage": coverage,
         "original": asdict(original),
+        "files": asdict(files) if verdict.differing == (*files.differing,) and verdict.verdict != "failed" else None,
         "costs": None,
     }
 
@@ -161,9 +173,16 @@ def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     total = f" of {covered['total_steps']}" if covered["total_steps"] else ""
     ends = f"{pluralize(len(covered['epoch_ends'] or ()), 'end')} of an epoch"
     short = f", with epochs shortened to {covered['epoch_batches']} batches" if covered["epoch_batches"] else ""
-    epochs = f" and {ends}{short}" if covered["epoch_ends"] is not None else ""
-    yield "tested", f"{covered['steps']}{total} steps{epochs}; --steps N tests more"
-    yield "untested", "the code after the loop, including any further training"
+    files = report["files"]
+    if files and covered["total_steps"]:
+        yield "tested", f"the whole script, with {covered['steps']} steps and {ends}{short}"
+    else:
+        yield "tested", f"{covered['steps']}{total} steps and {ends}{short}; --steps N tests more"
+        yield "untested", "the code after the loop, including any further training"
+    if files:
+        yield "files", f"{len(files['equal'])} equal to the plain script's, apart from times"
+        if files["uncompared"]:
+            yield "untested", f"{summarize(files['uncompared'])}, which the plain script doesn't write alike twice"
     if places := ", ".join(covered["clock_readings"]):
         yield "untested", f"the clock is read at {places}. If training depends on that, faults change the result"
     itself = "not compared: both runs are this program's. --original OLD.py compares it with your unported script"

@@ -13,6 +13,10 @@ MESSAGE = UncheckedKind("message")
 """Kind of the event in `scratch` for a logged line or a warning."""
 CLOCK = UncheckedKind("clock")
 """Kind of the event in `scratch` for a line of the program that reads a clock."""
+MARK = UncheckedKind("rehearsal_mark")
+"""Kind of the event for a backward pass of a script that has its own loops."""
+MIN_STEPS = 6
+"""Two steps before the kill, so that the optimizer has a state, two up to the stop, and two after the resume."""
 VICTIM = 0
 """The group that is killed. It is the first leader."""
 
@@ -31,8 +35,8 @@ class RehearsalRequest:
         stop_after: The step after which all groups are stopped, or 0.
         recorded_samples: If set, optimizer steps are recorded for `--original`, in epochs of so many samples (0: all).
         recorded_ranks: The number of DDP ranks on which the original is to be compared.
-        plain_updates: If it isn't 0, a script with its own loops runs without outlast, for this many updates.
-        hides_rank: Whether it then has no variables of torchrun; see `LoopPlan`.
+        has_own_loops: Whether the script is known to have its own loops. A launch that finds out ends after a step.
+        is_slow: Whether such a script's steps are delayed.
     """
 
     scratch: str
@@ -44,8 +48,8 @@ class RehearsalRequest:
     stop_after: int = 0
     recorded_samples: int | None = None
     recorded_ranks: int = 1
-    plain_updates: int = 0
-    hides_rank: bool = False
+    has_own_loops: bool = False
+    is_slow: bool = False
 
     def record_file(self, step: int) -> Path:
         """Return the file with the record of an optimizer step."""
@@ -60,6 +64,16 @@ class RehearsalRequest:
     def kill_marker(self) -> Path:
         """A file that the victim creates before it kills itself."""
         return Path(self.scratch, "killed")
+
+    @property
+    def store(self) -> Path:
+        """The store of a script that has its own loops. It outlives `scratch`."""
+        return Path(self.scratch).with_name("store")
+
+    @property
+    def marks_file(self) -> Path:
+        """The file with the plain script's marks, once those are known; see `own_loops.py`."""
+        return Path(self.scratch).with_name("marks.json")
 
     @property
     def mirror_dir(self) -> Path:

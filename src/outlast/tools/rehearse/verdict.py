@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from outlast.audit import audit, compare
-from outlast.tools.rehearse.request import STATE, VICTIM
+from outlast.tools.rehearse.file_comparison import FileComparison
+from outlast.tools.rehearse.request import MARK, STATE, VICTIM
 
 Events = Sequence[Mapping[str, Any]]
 _UNSEEDED = (
@@ -16,7 +17,7 @@ _SEMI_SYNC = (
     "Semi-synchronous training isn't reproducible across faults, so the two runs aren't compared. The costs and "
     "--steps count rounds"
 )
-_OWN_LOOPS = "They are also those of the script without outlast. The faults were a kill and a stop"
+_OWN_LOOPS = "They are also those of the plain script. The faults were a kill, a stop, an empty disk and another kill"
 _FLOAT = "float accumulation has no fixed order here; use --data-parallel or exact accumulation"
 _UNSAVED = (
     "A restarted process lacks some state; see any warnings below. Keep it as plain values or tensors in a variable or "
@@ -156,24 +157,25 @@ def judge(plain: Events, disturbed: Events, failure: str) -> Verdict:
     return Verdict("identical", steps, reason=caveat)
 
 
-def select_updates(events: Events) -> list[Mapping[str, Any]]:
-    """Return the events with the weights after each update of a script that has its own loops."""
-    return [event for event in select(events, STATE) if "update" in event]
-
-
-def judge_own_loops(plain: Events, undisturbed: Events, disturbed: Events, failure: str) -> Verdict:
-    """Compare a script that has its own loops without outlast, with outlast, and with faults. See `judge`."""
-    expected = dict[int, list[str]]()
-    for theirs, event in zip(select_updates(plain), select_updates(undisturbed), strict=False):
-        if theirs["update"] != event["update"]:
-            return Verdict("different", event["step"], ("the weights of the plain script",), _UNSEEDED)
-        expected.setdefault(event["step"], []).append(event["update"])
-    for event in select_updates(disturbed):
-        if event["step"] in expected and event["update"] not in expected[event["step"]]:
-            return Verdict("different", event["step"], ("the weights",), _UNSAVED)
-    steps = max((event["step"] for event in select_updates(disturbed or undisturbed)), default=0)
+def judge_own_loops(plain: Events, slow: Events, disturbed: Events, failure: str, files: FileComparison) -> Verdict:
+    """Compare a script that has its own loops with two runs of the plain script. See `judge` for the arguments."""
+    marks = select(plain, MARK, rank=0)
+    for mark, slow_mark in zip(marks, select(slow, MARK, rank=0), strict=False):
+        if mark["mark"] != slow_mark["mark"]:
+            return Verdict("different", mark["step"], ("the weights or the loss of the plain script",), _UNSEEDED)
+    # Only the last start counts, because the check of a resume may have made up for an earlier one.
+    start = max(select(disturbed, "start"), key=lambda event: event["t"], default={"t": 0, "step": 0})
+    steps = [event["step"] for event in select(disturbed, MARK) if event["t"] > start["t"]]
+    reached = max([start["step"], *steps])
+    if not all(steps):
+        return Verdict("different", reached + 1, ("the weights or the loss",), _UNSAVED)
     if failure:
-        return Verdict("failed", steps + 1, reason=f"{'With' if disturbed else 'Even without'} faults: {failure}")
-    if len(select(disturbed, "checkpoint", action="load")) < 2 or steps != max(expected, default=0):
-        return Verdict("inconclusive", steps, reason="The events don't show a restart and a resume up to the last step")
-    return Verdict("identical", steps, reason=_OWN_LOOPS)
+        return Verdict("failed", reached + 1, reason=f"With faults: {failure}")
+    num_kills = len(select(disturbed, "died", code=-9))
+    if num_kills < 2 or not select(disturbed, "checkpoint", action="fetch") or reached != marks[-1]["step"]:
+        return Verdict("inconclusive", reached, reason="The events don't show all faults before the last step")
+    last_step = reached - bool(select(plain, STATE))  # the mark of the step after it has ended the run
+    if files.differing:
+        name, how = next(iter(files.differing.items()))
+        return Verdict("different", last_step, (*files.differing,), f"The weights are equal, but not {name}: {how}")
+    return Verdict("identical", last_step, reason=_OWN_LOOPS)

@@ -283,16 +283,37 @@ def test_what_does_not_fit_gets_one_line(tmp_path: Path, text: str, message: str
     [
         ("pass", "IDENTICAL: the weights of all 12 steps"),
         ("torch.offset += 1; x += torch.offset", "DIFFERENT in step 4: the weights"),
-        ("x += os.getpid()", "DIFFERENT in step 1: the weights of the plain script"),
+        ("x += os.getpid()", "DIFFERENT in step 1: the weights or the loss of the plain script"),
+        ("torch.offset += 1; print(torch.offset, file=open('count', 'a'))", "DIFFERENT in step 12: count"),
     ],
-    ids=range(3),
+    ids=range(4),
 )
 def test_a_rehearsal_compares_with_the_plain_script(tmp_path: Path, change: str, headline: str) -> None:
-    write(tmp_path, "torch.offset = 0" + EPOCHS.replace("update(x)", f"{change}\n        update(x)"))
+    log = "print(epoch, i, time.time(), file=open('log', 'a'))"
+    loops = EPOCHS.replace("update(x)", f"{change}\n        update(x), {log}").replace("range(3)", "range(9)")
+    write(tmp_path, f"import time\ntorch.offset = 0{loops}")
     env = {"FORKED_EXECS_CHILDREN": "1"}  # a forked rank would inherit the exit handler that deletes the sandbox
     done = outlast("rehearse", "train.py", "--data-parallel=1", cwd=tmp_path, **env)
     assert done.stdout.startswith(headline) and (done.returncode == EXIT_OK) == (change == "pass"), done.stderr
-    assert not (tmp_path / "result").exists()
+    assert not (tmp_path / "log").exists()
+    if change == "pass":
+        assert "4 ends of an epoch" in done.stdout and "files      1 equal" in done.stdout, done.stdout
+
+
+SAVES_BATCHES = """
+def update(x):
+    model(x).square().mean().backward()
+    optimizer.step(), optimizer.zero_grad()
+    torch.save(x, f"batch{torch.distributed.get_rank()}.pt")
+"""
+
+
+@pytest.mark.parametrize("setup", [DDP, FSDP], ids=range(2))
+def test_a_rehearsal_of_ranks_reaches_the_end_of_a_short_script(tmp_path: Path, setup: str) -> None:
+    write(tmp_path, setup + SAVES_BATCHES + EPOCHS + "torch.distributed.destroy_process_group()")
+    done = outlast("rehearse", "train.py", "--ranks-per-group=2", cwd=tmp_path, FORKED_EXECS_CHILDREN="1")
+    assert done.stdout.startswith("IDENTICAL") and "the whole script, with 9 steps" in done.stdout, done
+    assert "files      3 equal" in done.stdout, done.stdout
 
 
 def test_a_rehearsals_restart_leaves_the_users_files_alone(tmp_path: Path) -> None:

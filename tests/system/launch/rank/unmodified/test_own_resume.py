@@ -64,7 +64,7 @@ def test_own_resume_leaves_a_run_with_checkpoints_alone(tmp_path: Path) -> None:
     [
         "train()",
         "for x in loader:\n    update(x)\ntrain()",
-        "import multiprocessing\n(child := multiprocessing.get_context('fork').Process(target=train)).start()\nchild.join()",
+        "import multiprocessing as mp\n(child := mp.get_context('fork').Process(target=train)).start()\nchild.join()",
     ],
     ids=range(3),
 )
