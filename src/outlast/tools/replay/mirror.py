@@ -22,6 +22,7 @@ from typing import Any
 
 from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.sandbox import SYSTEM_DIRS
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.processes.start_methods import fork_by_default
 
@@ -115,11 +116,15 @@ class Mirror:
         self.written.add(self._outside(path))
         destroys = event in _DESTROYS and not (event == "open" and path.is_dir())  # which makes a temporary file
         if path.is_relative_to(self._root):
-            with self._unobserved(), self._root.with_suffix(".lock").open("w") as lock:
+            with self._unobserved(), self._open_lock() as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 self._tree.detach(path.parent if is_entry else path, keeps_contents)
         elif destroys and self._is_read_only(path) and path.exists():
             raise PermissionError(self.denial.format(path))
+
+    @own_writes()  # or a restart would put the file aside
+    def _open_lock(self) -> io.TextIOWrapper:
+        return self._root.with_suffix(".lock").open("w")
 
     def _divert(self, module: ModuleType) -> None:
         for name, parameters in _DIVERTED[module.__name__].items():
