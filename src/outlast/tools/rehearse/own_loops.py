@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import Any, NoReturn
 
 import torch
+import xxhash
 from torch import Tensor
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -177,7 +178,9 @@ def _leaves_of(losses: Sequence[Tensor]) -> Iterator[Tensor]:
 
 
 def _hash(tensors: Sequence[Tensor]) -> str:
-    return fast_digest({f"{i:09}": each.detach() for i, each in enumerate(tensors)}, Ranks())
+    # FSDP can't free a tensor whose own memory has been hashed.
+    hashes = [fast_digest({"": each.detach().clone()}, Ranks()) for each in tensors]
+    return xxhash.xxh3_128_hexdigest("".join(hashes).encode())
 
 
 def _select_kernels_when_training(config: Settings) -> None:

@@ -88,3 +88,12 @@ def test_a_failure_or_a_stop_finishes_nothing_even_if_it_is_caught(tmp_path: Pat
     script = Script(tmp_path, early_stop(f"if {IS_FAULTY}:\n{indent(failure, '    ')}\nraise Stop(epoch)"))
     run_faulty(script, 5)
     assert not done_marker(script.run_dir) and checkpoint_steps(script.run_dir)[0] == 10
+
+
+def test_a_run_whose_epochs_end_with_break_stays_finished_after_its_exception(tmp_path: Path) -> None:
+    """A finished run returns to its last `break`, in case it has been made longer, and comes to the exception again."""
+    loop = "for i, x in enumerate(loader):\n            update(x)\n            if i == 3:\n                break"
+    script = Script(tmp_path, early_stop().replace("for x in loader:\n            update(x)", loop))
+    assert script.run(5).result == script.expected
+    outcome = script.run(5, fault_after=1)
+    assert (outcome.code, outcome.result) == (EXIT_OK, script.expected), outcome.output
