@@ -106,8 +106,9 @@ def _restore(journal: Journal) -> None:
     # This host's script may have deleted a file that it has uploaded or downloaded.
     unseen = {*names} - history.transfers.keys() - history.log_transfers.keys()
     absent = [name for name in unseen if not (index.is_deleted(name) or path_of(journal, name).exists())]
-    if lacking := sorted({*absent, *restorer.conflicts, *restorer.damaged}):
+    lacking = sorted({*absent, *restorer.damaged})
+    if lacking:
         raise DataError(
             f"the script would resume without the stored {join_some(lacking)}: expected intact files in the working "
-            "directory or below a path among the script's arguments, and no other files in their places"
+            "directory or below a path among the script's arguments"
         )
