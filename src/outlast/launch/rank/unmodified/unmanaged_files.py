@@ -20,7 +20,7 @@ from outlast.launch.outputs import hooks
 from outlast.launch.outputs.index import OutputIndex
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal
 from outlast.launch.outputs.log_chunks import stored_outputs
-from outlast.launch.outputs.names import path_of
+from outlast.launch.outputs.names import is_excluded, path_of
 from outlast.launch.outputs.places import is_restorable_file
 from outlast.launch.outputs.records import Capture, Directory, Leader, Start, Trained, Write
 from outlast.launch.outputs.restarts.hooks import rank_files
@@ -105,7 +105,8 @@ def _restore(journal: Journal) -> None:
     history = journal.read()
     # This host's script may have deleted a file that it has uploaded or downloaded.
     unseen = {*names} - history.transfers.keys() - history.log_transfers.keys()
-    absent = [name for name in unseen if not (index.is_deleted(name) or path_of(journal, name).exists())]
+    wanted = (name for name in unseen if not (index.is_deleted(name) or is_excluded(journal, name)))
+    absent = [name for name in wanted if not path_of(journal, name).exists()]
     lacking = sorted({*absent, *restorer.damaged})
     if lacking:
         raise DataError(
