@@ -40,7 +40,7 @@ def test_a_script_resumes_by_itself_after_failures_and_on_another_host(tmp_path:
     write(tmp_path, OWN_RESUME)
     out = tmp_path / "elsewhere" / "out"
     options = ("--own-resume", f"--checkpoint.store={tmp_path}/store", "--", str(out))
-    code, output = launch(tmp_path, *options)
+    code, output = launch(tmp_path, *options, program="../train.py")
     assert code == EXIT_STOPPED and "2 restarts" in output and "warning" not in output, output
     out.rename(tmp_path / "lost")
     code, output = launch(tmp_path, *options, host="second")
