@@ -76,7 +76,8 @@ def diverting_writes(run_dir: Path, only: Collection[str] | None = None) -> Iter
         stack.callback(_active.remove, diversion)
         for owner, name, substitute in diversion.substitutes():
             stack.enter_context(replaced(owner, name, diversion.wrap(getattr(owner, name), substitute)))
-        for owner, name, position, keyword in _NATIVE_SAVERS:
+        hdf5 = [(sys.modules["h5py.h5f"], "create", 0, "name")] if "h5py.h5f" in sys.modules else []
+        for owner, name, position, keyword in (*_NATIVE_SAVERS, *hdf5):
             stack.enter_context(replaced(owner, name, diversion.wrap_saver(getattr(owner, name), position, keyword)))
         yield
 
@@ -199,7 +200,7 @@ class _Diversion:
         copy.parent.mkdir(parents=True, exist_ok=True)
         if keeps_contents and not copy.exists() and Path(os.fsdecode(name)).is_file():
             shutil.copyfile(name, copy)
-        return str(copy)
+        return bytes(copy) if isinstance(name, bytes) else str(copy)
 
     def _open(self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("opener"):  # it decides which file that is

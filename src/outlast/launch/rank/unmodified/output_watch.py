@@ -62,6 +62,11 @@ def _has_model(value: Any, depth: int = 2) -> bool:
     return depth > 0 and any(_has_model(each, depth - 1) for each in dict.values(value))
 
 
+def _on_hdf5_creation(name: bytes, *_: Any, **__: Any) -> None:
+    if launch_context.has_begun:  # an earlier file may stay open, and native code wouldn't notice its restoration
+        _note_save(name, "tensors")
+
+
 def _on_transformers_checkpoint(trainer: Any, *_: Any, **__: Any) -> None:
     step = trainer.state.global_step
     path = _absolute(f"{trainer.args.output_dir}/checkpoint-{step}")
@@ -86,6 +91,7 @@ _CALLS: dict[str, Callable[..., object]] = {
     "safetensors.torch:serialize_file": lambda data, filename, *_, **__: _note_save(filename, "model"),
     "safetensors.torch:load_file": lambda filename, *_, **__: _note_read(filename),
     "tokenizers:Tokenizer.save": lambda tokenizer, path, *_, **__: _note_save(path),
+    "h5py.h5f:create": _on_hdf5_creation,
     "transformers.trainer:Trainer._save_checkpoint": _on_transformers_checkpoint,
 }
 """A function -> what records a call of it, given the call's arguments."""

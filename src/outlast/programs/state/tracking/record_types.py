@@ -5,7 +5,9 @@ the rest of that list. The tags and their fields are a stored format.
 """
 
 import array
+import csv
 import functools
+import gc
 import io
 import json
 import math
@@ -51,10 +53,12 @@ KEEP = ["keep"]
 """Stands for a part that can't be stored, so that the loading process keeps its own."""
 SUBCLASSED = (dict, OrderedDict, list, set, random.Random)
 """The standard types whose subclasses `encode_subclass` stores."""
-INDIVISIBLE = ("function", "method", "partial", "subclass", "pandas", "object array", "structured array")
+INDIVISIBLE = ("function", "method", "partial", "subclass", "pandas", "object array", "structured array", "csv writer")
 """The tags of the values of which a process can't keep only a part. If one part can't be stored, it keeps the whole."""
 DECODERS: dict[str, Callable[..., Any]] = {}
 """The decoder of each tag."""
+_CSV_WRITER = type(csv.writer(io.StringIO()))
+_CSV_OPTIONS = ("delimiter", "doublequote", "escapechar", "lineterminator", "quotechar", "quoting", "skipinitialspace")
 _BIT_GENERATORS = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
 
 
@@ -234,6 +238,29 @@ def _decode_text_buffer(reader: Reader, place: Place, state: Any) -> io.StringIO
     return value
 
 
+def is_csv_writer(value: Any) -> bool:
+    """Return whether a value writes CSV rows. A script that has to make it again would write the header again."""
+    return type(value) in (_CSV_WRITER, csv.DictWriter)
+
+
+def encode_csv_writer(writer: Writer, value: Any) -> list[Any]:
+    """Encode a value for which `is_csv_writer` holds. That succeeds only if its file is from before training."""
+    if type(value) is csv.DictWriter:
+        return ["csv writer", None, writer.encode(dict(vars(value)))]
+    file = next(each.__self__ for each in gc.get_referents(value) if hasattr(each, "__self__"))  # of its `write`
+    options = {name: getattr(value.dialect, name) for name in _CSV_OPTIONS}
+    return ["csv writer", writer.encode(file), writer.encode(options)]
+
+
+@_decodes("csv writer")
+def _decode_csv_writer(reader: Reader, _: Place, file: Any, options: Any) -> Any:
+    if file is not None:
+        return csv.writer(reader.decode(file), **reader.decode(options))
+    value = create(csv.DictWriter)
+    vars(value).update(reader.decode(options))
+    return value
+
+
 def encode_pandas(writer: Writer, value: Any) -> list[Any]:
     """Encode a value for which `tables.is_from_pandas` holds."""
     return ["pandas", writer.encode(tables.take_apart(value))]
@@ -261,6 +288,31 @@ def _decode_leaf(reader: Reader, place: Place, is_parameter: bool, requires_grad
         fill(present, value)
         return present.requires_grad_(requires_grad)
     return nn.Parameter(value, requires_grad) if is_parameter else value.requires_grad_()
+
+
+def is_python_tensor(value: Any) -> bool:
+    """Return whether a value is an ordinary tensor whose subclass only adds methods and attributes."""
+    return _is_python_tensor_class(type(value)) and not (value.requires_grad and value.is_leaf)
+
+
+def _is_python_tensor_class(cls: Any) -> bool:
+    if cls is Tensor or not issubclass(cls, Tensor) or issubclass(cls, nn.Parameter) or hasattr(cls, "__del__"):
+        return False
+    return all("__torch_dispatch__" not in vars(base) for base in cls.__mro__ if base not in Tensor.__mro__)
+
+
+def encode_python_tensor(writer: Writer, value: Tensor) -> list[Any]:
+    """Encode a value for which `is_python_tensor` holds."""
+    with torch._C.DisableTorchFunctionSubclass():
+        plain = value.detach()
+    return ["python tensor", class_path(value), writer.encode_elements(plain), writer.encode(dict(attributes(value)))]
+
+
+@_decodes("python tensor")
+def _decode_python_tensor(reader: Reader, _: Place, name: str, elements: Any, own_attributes: Any) -> Tensor:
+    value = reader.decode(elements).as_subclass(find_class(name, Tensor, _is_python_tensor_class))
+    attributes(value).update(reader.decode(own_attributes))
+    return value
 
 
 def encode_view(writer: Writer, base: Any, layout: Sequence[Any]) -> list[Any]:

@@ -384,6 +384,8 @@ class RecordWriter(_References, Encoder):
             return record_types.encode_weakref(self, value)
         if issubclass(cls, np.dtype):
             return record_types.encode_dtype(value)
+        if record_types.is_csv_writer(value):
+            return record_types.encode_csv_writer(self, value)
         if cls is TemporaryDirectory:
             return record_types.encode_temporary_directory(value)
         if value is self._cell:
@@ -507,6 +509,8 @@ class RecordWriter(_References, Encoder):
 
     def _array(self, value: Any) -> Any:
         """Return a tensor or array as an alias of a saved tensor, as a view of another one, or by its elements."""
+        if record_types.is_python_tensor(value):
+            return record_types.encode_python_tensor(self, value)
         is_dense_tensor = isinstance(value, Tensor) and value.layout is torch.strided and not value.is_nested
         if is_dense_tensor and (name := self._saved_memory.get(memory_of(value.detach()))):
             return ["detached", name]
