@@ -1,7 +1,7 @@
 """The launcher's part in running a script that has loops of its own; see `outlast.programs.loops`.
 
-Such a script needs one group, with real ranks. Whether a script is of that kind shows only at its first optimizer step,
-so a run's first launch begins as any other does. A rank then writes a new `LoopPlan`, and the launcher starts again.
+Such a script needs one group, with real ranks. Whether a script is of that kind shows only at its first update, so a
+run's first launch begins as any other does. A rank then writes a new `LoopPlan`, and the launcher starts again.
 """
 
 import shutil
@@ -55,7 +55,7 @@ def first_plan(options: LaunchOptions, run_dir: Path) -> LoopPlan | None:
     plan = read_loop_plan(run_dir) or (LoopPlan(obstacle=obstacle) if script_options.find_loops else None)
     if plan and plan.nests and obstacle:
         raise ConfigError(f"this run's script trains in its own loop, but {obstacle}")
-    return None if plan is None or plan.is_warm_up else plan
+    return plan
 
 
 def describe_obstacle(options: LaunchOptions) -> str:
@@ -140,9 +140,8 @@ class LoopWatcher:
         store = self._pool.store
         options = options_for(plan, self.options)
         has_trained = bool(self.plan and self.plan.nests)
-        if plan.is_warm_up:
-            self._loop.log("those steps were only a warm-up, so starting again without their checkpoints")
-            self._loop.log("to avoid that, pass --find-loops false")
+        if self.plan and plan.probes != self.plan.probes:
+            self._loop.log("those few steps were only a trial, so starting again without their checkpoints")
             _forget_trainings(run_dir, store, self._loop.training)
             self._loop.forget_trainings()
         elif plan.needs_rank:
@@ -158,8 +157,8 @@ class LoopWatcher:
             self._pool.undo_start()
         elif store:  # a rank uploads the first plan, once the store has accepted its run
             read_if_usable(store, lambda: startup_files.publish(store, run_dir, LOOPS))
-        self.plan = None if plan.is_warm_up else plan
-        self._start(options, self.plan)
+        self.plan = plan
+        self._start(options, plan)
 
 
 def _adopt_stored_plan(store: str, run_dir: Path) -> bool:
@@ -173,7 +172,7 @@ def _adopt_stored_plan(store: str, run_dir: Path) -> bool:
 
 
 def _forget_trainings(run_dir: Path, store: str, num_trainings: int) -> None:
-    """Delete what would make the next process take a warm-up's checkpoints and events for those of its run."""
+    """Delete what would make the next process take a probe's checkpoints and events for those of its run."""
 
     def forget_stored() -> None:
         for address in (training_location(store, number) for number in range(1, num_trainings + 1)):

@@ -37,6 +37,26 @@ for epoch in range(3):
         fault((epoch, i) == (1, 4))
 finish(model)
 """
+IN_BACKWARD = """
+optimizers = {p: torch.optim.AdamW([p], 0.01) for p in model.cuda().parameters()}
+for p in model.parameters():
+    p.register_post_accumulate_grad_hook(lambda p: optimizers[p].step() or optimizers[p].zero_grad())
+for step in range(12):
+    model(torch.randn(4, 4).cuda()).square().mean().backward()
+    fault(step == 10)
+finish(model)
+"""
+BUILT_LATE = """
+model = optimizer = None
+for step in range(12):
+    if model is None:
+        model = network().cuda()
+        optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    assert torch.are_deterministic_algorithms_enabled() or "FAULTS" not in os.environ or not step
+    update(torch.randn(4, 4, device="cuda"))
+    fault(step == 10)
+finish(model)
+"""
 
 
 def launch(gpu: Runner, directory: Path, *args: str, **env: str) -> str:
@@ -59,6 +79,14 @@ def test_mixed_precision_has_its_plain_bits_and_its_unscaled_loss_without_a_wait
     assert commits[-1]["loss"] == pytest.approx(float(plain.output.rpartition("last loss")[2]))
     waits, plain_waits = ([*map(int, (tmp_path / name / "waits").read_text().split())] for name in ("host", "plain"))
     assert waits[11] - waits[9] == plain_waits[11] - plain_waits[9]
+
+
+@pytest.mark.parametrize("text", [IN_BACKWARD, BUILT_LATE], ids=["steps in autograd's thread", "model built late"])
+def test_a_loop_of_another_shape_has_its_plain_bits(gpu: Runner, tmp_path: Path, text: str) -> None:
+    write(tmp_path, text)
+    gpu.python(tmp_path / "train.py", cwd=tmp_path / "plain")
+    assert "verified the resume" in launch(gpu, tmp_path / "host", FAULTS=str(tmp_path))
+    assert (tmp_path / "host/result").read_text() == (tmp_path / "plain/result").read_text()
 
 
 def test_a_kill_of_a_sharded_rank_changes_no_bit(gpu: Runner, tmp_path: Path) -> None:

@@ -9,23 +9,23 @@ import traceback
 import uuid
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
-from dataclasses import astuple, dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 import torch._dynamo  # noqa: F401 (the first optimizer imports it, which takes each fork a second)
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from outlast.config.context.launch_context import launch_context
-from outlast.config.context.loop_plan import LoopSite
+from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.rank_plan import RankPlan
 from outlast.config.settings import Settings, with_values
 from outlast.config.sources.precedence import Origin
 from outlast.config.sources.script_options import ScriptOptions
 from outlast.launch.rank.unmodified.plain_loop import reject
 from outlast.programs.data.positions.loader_positions import LoaderPositions
-from outlast.programs.loops.discovery import LoopFinder
+from outlast.programs.loops.discovery import LoopFinder, Update
 from outlast.programs.loops.instrumentation import instrumenting
+from outlast.programs.loops.probes import Probes
 from outlast.programs.loops.runtime import LoopRuntime
 from outlast.programs.state.tracking.ownership import is_listed
 from outlast.programs.state.tracking.program import TrackedProgram
@@ -84,7 +84,7 @@ class Script:
     Attributes:
         expected: What the plain script passes to `finish`.
         plain_output: What it prints.
-        nest: Its loops.
+        plan: Its loops.
         hidden: The variables that the tracker overlooks in later processes, without knowing that it does.
         is_checked: Whether those processes check their resumes.
     """
@@ -102,7 +102,7 @@ class Script:
         self.is_checked = True
         found = self._fork(directory / "found", _find_nest)
         assert found.code == 0, found.output
-        self.nest = tuple(LoopSite(*site) for site in json.loads((directory / "found" / "nest").read_text()))
+        self.plan = LoopPlan.from_dict(json.loads((directory / "found" / "plan").read_text()))
 
     def edit(self, text: str) -> None:
         """Replace the script."""
@@ -132,7 +132,8 @@ class Script:
                 _hide(self.hidden)
             launch_context.start_again = lambda: os._exit(_STARTS_AGAIN)
             stack.enter_context((loaders := LoaderPositions()).installed())
-            stack.enter_context(instrumenting([self.nest], LoopRuntime([self.nest], loaders), reject))
+            runtime = LoopRuntime(self.plan, loaders, Probes((), lambda _: None))
+            stack.enter_context(instrumenting(self.plan.nests, runtime, reject))
 
         outcome = self._fork(self.cwd, prepare)
         while outcome.code == _STARTS_AGAIN:
@@ -175,10 +176,8 @@ def _hide(variables: Collection[str]) -> None:
 
 
 def _find_nest(stack: ExitStack) -> None:
-    stack.enter_context((finder := LoopFinder()).installed())
-
-    def on_step(optimizer: Any, *_: object) -> None:
-        Path("nest").write_text(json.dumps([astuple(loop.site) for loop in finder.nest_of_step(optimizer)]))
+    def on_update(update: Update) -> None:
+        Path("plan").write_text(json.dumps(asdict(update.added_to(LoopPlan()))))
         os._exit(0)
 
-    register_optimizer_step_pre_hook(on_step)
+    stack.enter_context(LoopFinder(lambda: True, on_update).installed())

@@ -81,6 +81,8 @@ class LaunchContext:
     """Returns whether this thread's save to a path goes to a temporary copy, because its code runs again."""
     locate_save: Callable[[str], str] = lambda path: path
     """Returns the path at which a save will change a file. In a rehearsal, that is a copy of the user's."""
+    is_probing: bool = False
+    """Whether the script is in a loop that is known to make only trial steps."""
     is_muted: bool = False
     """Whether the program is running code that an earlier process has run, so that its output is dropped."""
     why_unmanaged: str = ""

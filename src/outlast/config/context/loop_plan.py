@@ -5,7 +5,16 @@ See `outlast.programs.loops` for the mechanism. These values are stored with the
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from types import CodeType
 from typing import Any
+
+RUNTIME = "__outlast_loops__"
+"""The name of the builtin through which a rewritten loop reaches `LoopRuntime`."""
+
+
+def has_training_loop(code: CodeType) -> bool:
+    """Return whether a loop has been rewritten in a function. If that is a generator, it is no source of data."""
+    return RUNTIME in code.co_names
 
 
 @dataclass(frozen=True)
@@ -13,7 +22,7 @@ class LoopSite:
     """Identifies a `for` or `while` statement without its line, so that edits around it don't matter.
 
     Attributes:
-        module: The name of its module, which is `__main__` for a script.
+        module: The name of its module, which is `__main__` for a script, and `<NAME>` for a file that it runs.
         scope: The dotted names of the classes and functions around it, or "".
         header: Its first line, with a placeholder for each literal, so that a run may be made longer.
         ordinal: How many earlier loops of that scope have the same header.
@@ -28,30 +37,54 @@ class LoopSite:
         return f"`{self.header}` in {self.module}{f'.{self.scope}()' if self.scope else ''}".replace("__main__.", "")
 
 
+@dataclass(frozen=True)
+class ProbeSite:
+    """Identifies a line under which a script makes trial steps.
+
+    Attributes:
+        function: The names of its file and its function.
+        text: A hash of its text.
+    """
+
+    function: str
+    text: str
+
+
 Nest = tuple[LoopSite, ...]
-"""The loops that are open at an optimizer step, outermost first. They may lie in several functions and modules."""
+"""The loops that are open at an update, outermost first. They may lie in several functions and modules."""
 
 
 @dataclass(frozen=True)
 class LoopPlan:
-    """What a rank does about an optimizer step that neither `outlast.run` nor a supported trainer makes.
+    """What a rank does about an update that neither `outlast.run` nor a supported trainer makes.
 
     Attributes:
         nests: The loops that are known to train. A rank makes these resumable, and looks for further ones.
         obstacle: Why this launch can't run such a script, and what to do about it, or "".
-        is_warm_up: Whether a trainer or `outlast.run` has turned out to follow those steps, which then don't count.
         hides_rank: Whether a single rank runs without torchrun's variables, which would mislead the script.
         needs_rank: Whether a start without those variables has shown that the script must keep them.
+        manual: The indices of the nests that update their weights without `torch.optim`.
+        callers: The loops of the nests that take their items from a generator in which the next loops are.
+        probes: The lines under which those loops only make trial steps before the first training.
     """
 
     nests: tuple[Nest, ...] = ()
     obstacle: str = ""
-    is_warm_up: bool = False
     hides_rank: bool = False
     needs_rank: bool = False
+    manual: tuple[int, ...] = ()
+    callers: tuple[LoopSite, ...] = ()
+    probes: tuple[ProbeSite, ...] = ()
+
+    def is_manual(self, nest: Nest) -> bool:
+        """Return whether one of the nests updates its weights without `torch.optim`."""
+        return self.nests.index(nest) in self.manual
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> "LoopPlan":
         """Build a plan from the result of `dataclasses.asdict`."""
         nests = tuple(tuple(LoopSite(**site) for site in nest) for nest in values["nests"])
-        return cls(nests, values["obstacle"], values["is_warm_up"], values["hides_rank"], values["needs_rank"])
+        manual = tuple(values.get("manual", ()))
+        callers = tuple(LoopSite(**site) for site in values.get("callers", ()))
+        probes = tuple(ProbeSite(**site) for site in values.get("probes", ()))
+        return cls(nests, values["obstacle"], values["hides_rank"], values["needs_rank"], manual, callers, probes)

@@ -148,7 +148,7 @@ def _explain_missing_run(plan: RankPlan) -> str:
     """Return the end of the message for a program that has ended although no training has begun."""
     if launch_context.why_unmanaged:
         return f". It {launch_context.why_unmanaged}"
-    expected = " or a trainer" if plan.loops is None else ", a trainer or the step() of a torch.optim optimizer"
+    expected = " or a trainer" if plan.loops is None else ", a trainer or a loop that updates weights"
     return (
         f"{expected}, so nothing was trained: expected such a call. If the script skips work that it finds finished, "
         "move those results away to train again"

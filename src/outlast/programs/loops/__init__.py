@@ -3,11 +3,11 @@
 One replica group runs such a script exactly as Python would. outlast touches no gradient, batch or seed, so the result
 has the plain script's bits. It only adds checkpoints, in four stages:
 
-1. **Find the loops** (`discovery.py`). At the first optimizer step, the stack shows which `for` and `while` statements
-   are open. The launcher stores that *nest* with the run, and starts the script again.
+1. **Find the loops** (`discovery.py`). At the first update, the stack shows which `for` and `while` statements are
+   open. The launcher stores that *nest* with the run, and starts the script again. `probes.py` tells trials apart.
 2. **Wrap them** (`source.py`, `instrumentation.py`). When their modules are loaded, those statements get calls to
    `runtime.py`. Files, line numbers and all other code stay as they are.
-3. **Follow them** (`cursor.py`). A step ends when a loop of the nest asks for its next item after an optimizer step.
+3. **Follow them** (`cursor.py`). A step ends when a loop of the nest asks for its next item after an update.
    `training.py` then commits the step on the engine, which decides whether a checkpoint is due.
 4. **Resume** (`cursor.py` again). The script runs from its top. Each loop skips to its stored position, and the code
    between two loops runs again, with the values that it first had and the checkpoint's weights. Its output is muted,

@@ -32,6 +32,7 @@ class LoopPosition:
         length: The length of its header, if that is a range, a list or a tuple.
         batch_size: The first dimension of the first tensor in its first item, if that had one.
         num_early_exits: For the outermost loop, how often the script has left an inner one that hadn't run out.
+        num_yields: In a generator, how many items its caller had got when it last asked for one; see `caller_items.py`.
     """
 
     entry: int = 0
@@ -43,6 +44,7 @@ class LoopPosition:
     length: int | None = None
     batch_size: int | None = None
     num_early_exits: int = 0
+    num_yields: int = 0
 
 
 class CursorListener(Protocol):

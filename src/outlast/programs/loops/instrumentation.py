@@ -2,14 +2,15 @@
 
 import ast
 import builtins
+import runpy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.machinery import SourceFileLoader
 from types import CodeType
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from outlast.config.context.launch_context import launch_context
-from outlast.config.context.loop_plan import LoopSite, Nest
+from outlast.config.context.loop_plan import RUNTIME, LoopSite, Nest
 from outlast.programs.loops import source
 from outlast.utils import user_program
 from outlast.utils.patching import replaced
@@ -24,8 +25,8 @@ def sites_of(nests: Sequence[Nest]) -> list[LoopSite]:
 def instrumenting(nests: Sequence[Nest], runtime: object, reject: Callable[[str], NoReturn]) -> Iterator[None]:
     """Context manager in which the loops of some nests are compiled with calls to a runtime.
 
-    Python has no hook that changes only a module's code and leaves its loader alone, so `get_code` is patched. The
-    result never reaches `__pycache__`.
+    Python has no hook that changes only a module's code and leaves its loader alone, so `get_code` is patched, and
+    likewise the `compile` that `runpy` calls. The result never reaches `__pycache__`.
 
     Args:
         nests: The loops.
@@ -54,8 +55,13 @@ def instrumenting(nests: Sequence[Nest], runtime: object, reject: Callable[[str]
             return get_code(loader, name)
         return compile_module(name, loader.get_data(loader.path), loader.path)
 
+    def compile_file(text: bytes, path: str, *args: Any, **kwargs: Any) -> CodeType:
+        name = source.name_of_file(path)
+        return compile_module(name, text, path) if name in modules else compile(text, path, *args, **kwargs)
+
     with (
-        replaced(builtins, source.RUNTIME, runtime),
+        replaced(runpy, "compile", compile_file),
+        replaced(builtins, RUNTIME, runtime),
         replaced(SourceFileLoader, "get_code", get_rewritten_code),
         replaced(user_program, "compile_script", lambda text, path: compile_module("__main__", text, path)),
     ):

@@ -25,8 +25,10 @@ class SearchScope(Scope):
         return Kind.OBJECT if kind is Kind.OPAQUE and attributes(value) else kind
 
 
-def find_objects(packages: Collection[str]) -> tuple[nn.Module, list[Any]]:
+def find_objects(packages: Collection[str]) -> tuple[nn.Module, list[Any], dict[str, Tensor]]:
     """Return one module that holds the script's models by the names of their variables, and its other objects.
+
+    The third result has the tensors outside those models that get gradients, by name.
 
     Args:
         packages: The installed packages whose frames count as the script's.
@@ -40,7 +42,11 @@ def find_objects(packages: Collection[str]) -> tuple[nn.Module, list[Any]]:
     # A wrapper's own state is left to the tracker, because its `state_dict()` may omit that or need other ranks.
     optimizers = [each for each in instances(Optimizer).values() if not _wraps_optimizer(each)]
     others = [*optimizers, *instances(LRScheduler).values(), *instances(GradScaler).values()]
-    return _container(instances(nn.Module)), others
+    model = _container(instances(nn.Module))
+    in_model = set(map(id, model.parameters()))
+    tensors = {name: t for name, t in instances(Tensor).items() if id(t) not in in_model}
+    leaves = {name: t for name, t in tensors.items() if t.requires_grad and t.is_leaf}
+    return model, others, leaves
 
 
 def _wraps_optimizer(optimizer: Optimizer) -> bool:

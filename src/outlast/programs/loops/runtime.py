@@ -1,21 +1,26 @@
 """What a rewritten loop calls; `source._wrap` shows where. It begins and ends trainings, and moves their cursors."""
 
+import inspect
 import itertools
 import os
+import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from types import TracebackType
-from typing import Any, Concatenate, Literal, ParamSpec, Self
+from types import FrameType, TracebackType
+from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, Self
 
 from outlast.config.context.launch_context import launch_context
-from outlast.config.context.loop_plan import Nest
+from outlast.config.context.loop_plan import LoopPlan, LoopSite, Nest
 from outlast.core.lifecycle.outcome import Ended
-from outlast.errors import UserError, exit_for_error
+from outlast.errors import UserError, exit_for_error, exit_on_user_error
 from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.loops.caller_items import CallerItems
 from outlast.programs.loops.instrumentation import sites_of
+from outlast.programs.loops.probes import Probes
 from outlast.programs.loops.training import ScriptTraining
+from outlast.utils.code_events import watch_code
 from outlast.utils.user_sources import is_user_module
 
 Ending = Literal["exhausted", "break", "return", "exit", "exception"]
@@ -28,27 +33,35 @@ class LoopRuntime:
     """Gives each execution of a rewritten loop its handle.
 
     Args:
-        nests: The loops that train.
+        plan: Names the loops that train.
         loaders: The positions of the script's loaders.
+        probes: Tells the real trainings from trials.
         before_training: Called just before a training begins.
 
     Attributes:
         training: The training whose outermost loop is open, if any.
         interruption: The first stop or error that outlast has raised in that training. The script may have caught it.
+        open_loops: The handles of that training's open loops, outermost first.
     """
 
     def __init__(
-        self, nests: Sequence[Nest], loaders: LoaderPositions, before_training: Callable[[], None] = lambda: None
+        self,
+        plan: LoopPlan,
+        loaders: LoaderPositions,
+        probes: Probes,
+        before_training: Callable[[], None] = lambda: None,
     ) -> None:
-        self._nests = nests
-        self._sites = sites_of(nests)
+        self._plan = plan
+        self._sites = sites_of(plan.nests)
         self._loaders = loaders
+        self._probes = probes
         self._before_training = before_training
         self._pid = os.getpid()
         self._nest: Nest = ()
         self._thread = 0
         self.training: ScriptTraining | None = None
         self.interruption: BaseException | None = None
+        self.open_loops = list[TrainingLoop]()
 
     def enter(self, number: int, has_exit_test: bool) -> "PlainLoop":
         """Return the handle of a loop that is about to evaluate its header."""
@@ -59,14 +72,27 @@ class LoopRuntime:
             depth = len(self.training.cursor.positions)
             is_next = threading.get_ident() == self._thread and self._nest[depth : depth + 1] == (site,)
             self.training.has_inner_exit_test |= is_next and has_exit_test
-            return TrainingLoop(self, self.training) if is_next else PlainLoop()
-        nest = next((nest for nest in self._nests if nest[0] == site), None)
-        if nest is None:
+            return TrainingLoop(self, self.training, site) if is_next else PlainLoop()
+        nest = next((nest for nest in self._plan.nests if nest[0] == site), None)
+        if nest is None or launch_context.is_probing:
             return PlainLoop()
+        with exit_on_user_error():
+            if self._probes.is_probe():
+                return ProbeLoop()
         launch_context.pending_end.close()
+        self._probes.before_training()
         if launch_context.has_begun and not launch_context.is_between_trainings:
             return PlainLoop()
-        return OutermostLoop(self, self._begin_training(nest))
+        return OutermostLoop(self, self._begin_training(nest), site)
+
+    def is_caller(self, site: LoopSite) -> bool:
+        """Return whether a loop drives the generator in which the next loops are."""
+        return site in self._plan.callers
+
+    def on_yield(self, frame: FrameType) -> None:
+        """Check what a generator with training loops yields to."""
+        for loop in self.open_loops:
+            loop.check_yield(frame)
 
     @contextmanager
     def interrupting(self) -> Iterator[None]:
@@ -83,6 +109,7 @@ class LoopRuntime:
         """Close the training. If it has ended with a `UserError`, report that and raise `SystemExit`."""
         training, self.training = self.training, None
         if training:
+            self._probes.on_end(training.step, training.is_resumed)
             training.close(error)
         if isinstance(error, UserError):
             raise exit_for_error(error) from None
@@ -90,13 +117,14 @@ class LoopRuntime:
     def _begin_training(self, nest: Nest) -> ScriptTraining:
         if launch_context.is_between_trainings and launch_context.script_end:
             launch_context.script_end.begin_next()
+        self._probes.on_begin()
         self._nest = nest
         self._thread = threading.get_ident()
         packages = {site.module.partition(".")[0] for site in nest if not is_user_module(site.module)}
         try:
             self._before_training()
             launch_context.has_begun = launch_context.is_unmodified = True
-            self.training = training = ScriptTraining(nest, packages, self._loaders)
+            self.training = training = ScriptTraining(nest, packages, self._loaders, self._plan.is_manual(nest))
             training.start()
         except BaseException as e:
             self.end_training(e)
@@ -120,6 +148,10 @@ class PlainLoop:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         pass
+
+    def stand_ins(self) -> Iterable[None]:
+        """Return what the loop's generator yields before the loop begins."""
+        return ()
 
     def iterate(self, iterable: Iterable[Any]) -> Iterable[Any]:
         """Return what a `for` loop iterates over, given the value of its header."""
@@ -154,6 +186,17 @@ class PlainLoop:
         return value
 
 
+class ProbeLoop(PlainLoop):
+    """The handle of the outermost loop of a probe, whose updates are no training."""
+
+    def __enter__(self) -> PlainLoop:
+        launch_context.is_probing = True
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        launch_context.is_probing = False
+
+
 def _interrupting[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     @wraps(method)
     def call(loop: Any, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -166,17 +209,30 @@ def _interrupting[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[
 class TrainingLoop(PlainLoop):
     """The handle of a loop that is the next of the training's nest."""
 
-    def __init__(self, runtime: LoopRuntime, training: ScriptTraining) -> None:
+    def __init__(self, runtime: LoopRuntime, training: ScriptTraining, site: LoopSite) -> None:
         self.runtime = runtime
+        self._site = site
         self._training = training
         self._cursor = training.cursor
         self._is_open = False
         self._items: Iterator[Any] | None = None
+        callers = [loop._items for loop in runtime.open_loops if isinstance(loop._items, CallerItems)]
+        self._caller = callers[-1] if callers else None
+        """The items of the loop that gets what this one yields."""
+        frame = sys._getframe(2)  # the script's, which has called `LoopRuntime.enter`
+        self._frame_id = id(frame)
+        self._count_at_yield = -1
+        if frame.f_code.co_flags & inspect.CO_GENERATOR:
+            watch_code(frame.f_code, {sys.monitoring.events.PY_YIELD: runtime.on_yield})
 
     @_interrupting
     def __enter__(self) -> PlainLoop:
         self._is_open = self._cursor.enter()
-        return self if self._is_open else PlainLoop()
+        if not self._is_open:
+            return PlainLoop()
+        self._position = self._cursor.positions[-1]
+        self.runtime.open_loops.append(self)
+        return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         if not self._is_open:
@@ -191,34 +247,59 @@ class TrainingLoop(PlainLoop):
         finally:
             if not self.is_exhausted:
                 self._training.last_exit.note_early_exit()
-            self._items = None
-            self._cursor.leave(self.is_exhausted)
+            while self._is_open:  # a caller may leave its generator's loops suspended
+                loop = self.runtime.open_loops.pop()
+                loop._is_open = False
+                loop._items = loop._caller = None
+                self._training.leave_loop(loop.is_exhausted)
+
+    def stand_ins(self) -> Iterable[None]:
+        return self._caller.stand_ins(self._position.num_yields) if self._caller else ()
+
+    def check_yield(self, frame: FrameType) -> None:
+        """Reject a yield from this loop's frame, unless a resume could bring its caller to the same item."""
+        if id(frame) != self._frame_id:
+            return
+        if not (self._caller and self._caller.is_ready and self._caller.count != self._count_at_yield):
+            self._reject_caller()
+        self._count_at_yield = self._caller.count
 
     @_interrupting
     def iterate(self, iterable: Iterable[Any]) -> Self:
         """Return what a `for` loop iterates over. A resumed one gets only its remaining items."""
-        self._items = self._training.items_of(iterable)
+        if self.runtime.is_caller(self._site):
+            self._cursor.request()
+            self._cursor.begin_pass()
+            self._items = CallerItems(iterable)
+        else:
+            self._items = self._training.items_of(iterable)
         return self
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Any:
-        assert self._items is not None
+        if self._items is None:  # the generator has outlived its caller
+            self._reject_caller()
+        if self._caller:
+            self._position.num_yields = self._caller.count
+        if isinstance(self._items, CallerItems):
+            return next(self._items)
         self._request()
         item = next(self._items)
         self._training.note_item(item)
         return item
 
     def is_repeating_pass(self) -> bool:
-        if self._items is None:
+        if self._is_open and self._items is None:
             self.iterate(itertools.repeat(None))
         next(self)
         return self._cursor.is_returning
 
     @_interrupting
     def begin_pass(self) -> None:
-        self._cursor.begin_pass()
+        if not isinstance(self._items, CallerItems):
+            self._cursor.begin_pass()
 
     @property
     def target(self) -> str | None:
@@ -232,12 +313,24 @@ class TrainingLoop(PlainLoop):
 
     @_interrupting
     def leaves(self, test: str) -> bool:
-        self._training.on_exit(test)
+        self._note_exit(test)
         return True
 
     @_interrupting
     def _request(self) -> None:
         self._cursor.request()
+
+    def _note_exit(self, test: str | None) -> None:
+        # A longer run couldn't continue here, because that would take both the generator and its caller.
+        if not (self._caller or isinstance(self._items, CallerItems)):
+            self._training.on_exit(test)
+
+    def _reject_caller(self) -> NoReturn:
+        with self.runtime.interrupting():
+            raise UserError(
+                f"the training loop {self._site} yields to code that a resume can't repeat: expected one `for` "
+                "statement that takes all of its generator's items, directly or through enumerate, zip or islice"
+            )
 
 
 class OutermostLoop(TrainingLoop):
@@ -293,7 +386,7 @@ class OutermostLoop(TrainingLoop):
     @_interrupting
     def exhaust(self) -> None:
         super().exhaust()
-        self._training.on_exit(test=None)
+        self._note_exit(test=None)
         self._ending = "exhausted"
 
     def returning(self, value: Any = None) -> Any:

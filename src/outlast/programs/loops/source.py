@@ -5,12 +5,10 @@ import copy
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
+from pathlib import Path
 
-from outlast.config.context.loop_plan import LoopSite
+from outlast.config.context.loop_plan import RUNTIME, LoopSite
 from outlast.programs.loops.exit_tests import ExitTests
-
-RUNTIME = "__outlast_loops__"
-"""The name of the builtin through which a rewritten loop reaches `LoopRuntime`."""
 
 Loop = ast.For | ast.While
 _SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
@@ -36,6 +34,14 @@ def loops_in(tree: ast.Module, module: str) -> dict[LoopSite, Loop]:
     return found
 
 
+def name_of_file(path: str) -> str:
+    """Return what stands for the module of a file that is run without being imported, as by `runpy.run_path`.
+
+    Its `__name__` may be that of the launched script, and its directory may differ between hosts.
+    """
+    return f"<{Path(path).stem}>"
+
+
 def describe_header(loop: Loop) -> str:
     """Return the first line of a loop, such as `for epoch in range(10)`."""
     if isinstance(loop, ast.While):
@@ -49,9 +55,19 @@ def is_in_body(loop: Loop, line: int) -> bool:
     return loop.body[0].lineno <= line <= (loop.body[-1].end_lineno or 0)
 
 
-def suspends(loop: Loop) -> bool:
-    """Return whether a loop hands control to its caller with `yield` or `await`."""
-    return any(isinstance(node, ast.Yield | ast.YieldFrom | ast.Await) for node in _nodes_of_scope(loop))
+def is_in_header(loop: Loop, line: int) -> bool:
+    """Return whether a line belongs to the header of a `for` loop."""
+    return isinstance(loop, ast.For) and loop.lineno <= line <= (loop.iter.end_lineno or 0)
+
+
+def awaits(loop: Loop) -> bool:
+    """Return whether a loop hands control to other tasks."""
+    return any(isinstance(node, ast.Await | ast.AsyncFor | ast.AsyncWith) for node in _nodes_of_scope(loop))
+
+
+def yields(loop: Loop) -> bool:
+    """Return whether a loop may hand control to the caller of its generator."""
+    return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in _nodes_of_scope(loop))
 
 
 def rewrite(
@@ -86,6 +102,7 @@ def _wrap(loop: Loop, number: int, is_outermost: bool, has_exit_test: bool) -> l
 
     with __outlast_loops__.enter(NUMBER, HAS_EXIT_TEST) as H:
         if not H.has_ended:                        # only a finished training's outermost loop has
+            yield from H.stand_ins()               # only if the loop yields
             for TARGET in H.iterate(ITEMS):        # or: while H.is_repeating_pass() or TEST:
                 H.begin_pass()
                 BODY                               # where `return VALUE` becomes `return H.returning(VALUE)`
@@ -119,7 +136,7 @@ def _wrap(loop: Loop, number: int, is_outermost: bool, has_exit_test: bool) -> l
     after = parse("if H.is_exhausted: pass")
     assert isinstance(block, ast.With) and isinstance(guard, ast.If) and isinstance(after, ast.If)
     block.body = [guard]
-    guard.body = [loop]
+    guard.body = [parse("yield from H.stand_ins()"), loop] if yields(loop) else [loop]
     guard.orelse = [parse("if H.has_returned: return H.result")] if returns else []
     after.body = else_clause
     return [block, after] if else_clause else [block]

@@ -35,13 +35,16 @@ from outlast.programs.state.tracking.stored import KEY as TRACKED
 from outlast.programs.state.tracking.tracker import StateTracker
 
 
-def script_objects(packages: Collection[str], allow_change: Collection[str]) -> StatefulObjects:
+def script_objects(packages: Collection[str], allow_change: Collection[str], is_manual: bool) -> StatefulObjects:
     """Return the stateful objects of the script that is on the stack, followed by those that outlast adds."""
-    model, others = find_objects(packages)
+    model, others, leaves = find_objects(packages)
     gradients = Gradients()
     structure = StructureChanges([model, *others], STRUCTURE in allow_change)
     objects = StatefulObjects(model, [*others, DataParallelState(model), gradients, structure], were_found=True)
     gradients.parameters = objects.parameters
+    if is_manual:  # no optimizer tells which tensors are trained
+        objects.trained_names |= {name for name, p in objects.parameters().items() if p.requires_grad}
+        gradients.parameters = lambda: objects.parameters() | leaves
     return objects
 
 

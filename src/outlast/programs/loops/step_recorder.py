@@ -11,6 +11,7 @@ from outlast.core.gradients.numerics.microbatch_summary import graph_epsilon, lo
 from outlast.core.parallel import Ranks
 from outlast.core.parallel.shards import local
 from outlast.programs.data.batch_contents import hash_without_rounding
+from outlast.programs.loops.backward_passes import is_capturing
 from outlast.programs.loops.module_calls import ignore_module_calls, report_module_calls
 from outlast.programs.loops.step_record import StepRecord
 from outlast.programs.state.stateful_objects import StatefulObjects
@@ -76,21 +77,21 @@ class StepRecorder:
     def note_batch(self, batch: Any) -> None:
         """Note a batch of any loader."""
         record = self.record
-        if self.is_recording and not record.losses and len(record.data) < MAX_COMPARED and not _is_capturing():
+        if self.is_recording and not record.losses and len(record.data) < MAX_COMPARED and not is_capturing():
             record.is_data_computed |= self._has_called_model or _gpu_rng_state() != self._gpu_rng
             record.data.append(hash_without_rounding(batch))
 
     def note_loss(self, loss: Tensor, value: Tensor) -> None:
         """Note a loss that is passed to `backward`, and its value without a loss scale."""
         record = self.record
-        if len(record.losses) < MAX_COMPARED and not _is_capturing():
+        if len(record.losses) < MAX_COMPARED and not is_capturing():
             record.epsilon = max(record.epsilon, graph_epsilon([loss]))
             record.losses.append(repr(value.item()))
         self.before_work(None)
 
     def note_rates(self, rates: Sequence[Any]) -> None:
         """Note the learning rates of an update."""
-        if not _is_capturing():
+        if not is_capturing():
             self.record.rates += map(float, rates[: MAX_COMPARED - len(self.record.rates)])
 
     def _on_call(self, module: nn.Module, arguments: Any) -> None:
@@ -115,11 +116,6 @@ def _tensors_among(value: Any, depth: int = 3) -> list[Tensor]:
 def _is_readable(tensor: Tensor) -> bool:
     """Return whether a tensor has values of its own, unlike one that is sharded or that `vmap` has wrapped."""
     return type(tensor) is Tensor and not tensor.is_meta and torch._C._has_storage(tensor)
-
-
-def _is_capturing() -> bool:
-    """Return whether a CUDA graph is being captured, which forbids reading a tensor."""
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
 def _gpu_rng_state() -> bytes:

@@ -62,6 +62,7 @@ class ScriptTraining:
         nest: The loops.
         packages: The installed packages that have some of them, and so count as part of the script.
         loaders: The positions of the script's loaders.
+        is_manual: Whether the script updates its weights without `torch.optim`.
 
     Attributes:
         cursor: The positions of the loops, once `start` has returned.
@@ -75,7 +76,7 @@ class ScriptTraining:
     cursor: Cursor
     has_inner_exit_test = False
 
-    def __init__(self, nest: Nest, packages: Collection[str], loaders: LoaderPositions) -> None:
+    def __init__(self, nest: Nest, packages: Collection[str], loaders: LoaderPositions, is_manual: bool) -> None:
         self._nest = nest
         self._loaders = loaders
         self._iterators = IteratorPositions()
@@ -98,9 +99,11 @@ class ScriptTraining:
 
         settings = run_settings(launch_context, run_dir=str(launch_context.run_dir))
         config = with_values(settings.config, {"training.steps": OPEN_ENDED_STEPS, "training.accumulation": "exact"})
-        self._objects = objects = script_objects(packages, config.checkpoint.allow_change)
+        self._objects = objects = script_objects(packages, config.checkpoint.allow_change, is_manual)
         self._structure = next(each for each in objects.others if isinstance(each, StructureChanges))
         weights = [*objects.trained_parameters().values(), *objects.parameters().values()]
+        if not weights and torch.cuda.is_available():  # the first step builds the model, and may put it there
+            torch.cuda.init()
         device = weights[0].device if weights else torch.device("cpu")
         self._session = Session(replace(settings, config=config), connect_ranks(config, device))
         self._engine = engine = self._session.engine
@@ -111,7 +114,7 @@ class ScriptTraining:
         self._verifier = StepVerifier(engine, loaders, is_enabled=options.get("check", True) is not False)
         scalers = [each for each in objects.others if isinstance(each, GradScaler)]
         self.recorder = StepRecorder(objects)
-        self._observer = StepObserver(scalers, self.recorder)
+        self._observer = StepObserver(scalers, self.recorder, is_manual)
         self.last_exit = LastExit(objects, lambda: self._observer.num_updates)
         self._reporter = StepReporter(engine.events)
         self._structure.log = engine.log
@@ -130,6 +133,11 @@ class ScriptTraining:
     @property
     def _extension(self) -> Extension | None:
         return self._resume.extension if self._resume else None
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether the training has had a checkpoint before this process."""
+        return self._state.loaded is not None
 
     # Start -----------------------------------------------------------------------------------------
 
@@ -226,6 +234,7 @@ class ScriptTraining:
             self._tracker.lost.after_repeated_code(depth, is_first_pass=not self._tracker.num_commits)
             self._tracker.program.frames.release_values()
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
+        self._iterators.note_header(depth, iterable)
         self._header_ids[depth] = 0 if is_shared else id(iterable)
         if self._batch_changes and self.cursor.is_returning:
             items = self._batch_changes.items_of(iterable)
@@ -244,6 +253,11 @@ class ScriptTraining:
         self.cursor.note_item(item)
         if self.cursor.is_innermost:
             self.recorder.note_item(item)
+
+    def leave_loop(self, is_exhausted: bool) -> None:
+        """Close the innermost open loop."""
+        self.cursor.leave(is_exhausted)
+        self._iterators.leave(len(self.cursor.positions))
 
     def _on_batch(self, batch: Any) -> None:
         self.recorder.note_batch(batch)
@@ -365,7 +379,7 @@ class ScriptTraining:
         cursor = self.cursor
         if cursor.is_returning or self.steps_after_stop:
             return
-        if self._extension and not self._observer.optimizers:
+        if self._extension and not self._observer.has_updated:
             self._extension.on_exit(is_inner=len(cursor.positions) > 1)
         elif cursor.is_resumable:
             with self._moments.timed():
@@ -385,9 +399,9 @@ class ScriptTraining:
         """
         engine = self._engine
         if self.steps_after_stop:
-            self.steps_after_stop.on_request(has_updated=bool(self._observer.optimizers))
+            self.steps_after_stop.on_request(has_updated=self._observer.has_updated)
             self._observer.clear()
-        if not self._observer.optimizers:
+        if not self._observer.has_updated:
             if self._extension and len(self.cursor.positions) == 1:
                 self._extension.on_pass_end()
             if self.cursor.positions[-1].num_passes:
@@ -537,14 +551,14 @@ class ScriptTraining:
         epoch's validation. The final one replaces it as that step's next round.
         """
         engine = self._engine
-        if self._resume and self._resume.extension and not self._observer.optimizers:
+        if self._resume and self._resume.extension and not self._observer.has_updated:
             self._stay_finished(self._resume, ending)
         rngs = read_rngs()
         self._checkpoint_between_passes(is_possible=False)
         engine.sync.round = 1
         if not self.ending:
             self.ending = ending
-            if self._observer.optimizers or not engine.step:
+            if self._observer.has_updated or not engine.step:
                 self._commit()
             self._tracker.commit(engine.step, is_checkpoint=False)
             self._reporter.flush()

@@ -22,7 +22,9 @@ def read_loop_plan(run_dir: Path) -> LoopPlan | None:
         ConfigError: The file is damaged.
     """
     try:
-        return LoopPlan.from_dict(bounded_json.load(run_dir / LOOPS))
+        values = bounded_json.load(run_dir / LOOPS)
+        # In 0.7.0, the loops before a trainer got no checkpoints, so that the trainer's are the run's first.
+        return None if values.get("is_warm_up") else LoopPlan.from_dict(values)
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError) as e:

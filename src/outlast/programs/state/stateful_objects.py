@@ -14,6 +14,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
+from outlast.config.context import remedies
 from outlast.core.checkpoint.encoding_cache import EncodingCache
 from outlast.core.checkpoint.serialization import References, flatten, memory_of, unflatten
 from outlast.core.gradients.numerics.tensor_hash import state_inputs
@@ -166,7 +167,7 @@ class StatefulObjects:
                 if t is not None and is_lazy(t):
                     raise UserError(
                         f"outlast.run: {prefix}.{name} of {type(module).__name__} is uninitialized: expected a model "
-                        "with its initial weights; run one forward pass before outlast.run"
+                        f"with its initial weights; run one forward pass before {remedies.training()}"
                     )
 
     def schedulers(self) -> list[LRScheduler]:

@@ -69,6 +69,44 @@ with outlast.run("run", model, optimizer, steps=5) as run:
             model(torch.ones(2, 4)).sum().backward()
         optimizer.step()
 """
+TRAINER = """
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
+class Fault(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        fault(state.global_step == 6, "later")
+finish(model)
+first = open("result").read()
+language_model = GPT2LMHeadModel(GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1))
+rows = [{"input_ids": x, "labels": x} for x in torch.randint(8, (16, 4))]
+arguments = TrainingArguments("out", max_steps=7, use_cpu=True)
+Trainer(language_model, arguments, train_dataset=rows, callbacks=[Fault()]).train()
+open("result", "w").write(first)
+"""
+CAPTURE = """
+from outlast.launch.rank.unmodified import own_loops
+sys.is_capturing = False  # the simulated GPU has no graphs
+own_loops.is_capturing = lambda: sys.is_capturing
+"""
+PROBE = """
+def fit(is_probe, batch_size=4):
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for epoch in range(3):
+        for i, x in enumerate(loader):
+            if batch_size > 4:
+                raise torch.OutOfMemoryError
+            model(x).square().mean().backward()
+            optimizer.step(), optimizer.zero_grad()
+            if is_probe:
+                return
+            fault((epoch, i) == (1, 1), number=signal.SIGTERM)
+for size in (8, 4):
+    try:
+        fit(True, size)
+    except torch.OutOfMemoryError:
+        pass
+fit(False)
+finish(model)
+"""
 
 
 def result(directory: Path, host: str = "host") -> str:
@@ -235,8 +273,8 @@ def fit(model, loader, update, fault):
     assert code == EXIT_OK and "verified the resume" in out and result(tmp_path) == plain_result(tmp_path), out
 
 
-@pytest.mark.parametrize("groups", ["--data-parallel=2", "--groups=2"])
-def test_steps_before_a_run_were_a_warm_up(tmp_path: Path, groups: str) -> None:
+def test_several_groups_take_the_steps_before_a_run_for_a_warm_up(tmp_path: Path) -> None:
+    groups = "--groups=2"
     setup = "torch.distributed.init_process_group('gloo')\nmodel = nn.Linear(4, 1)\n"
     setup += "optimizer = torch.optim.SGD(model.parameters(), 0.1)\n"
     write(tmp_path, f"{setup}for _ in range(5):\n    update(torch.ones(2, 4))\n{PORT}")
@@ -245,6 +283,65 @@ def test_steps_before_a_run_were_a_warm_up(tmp_path: Path, groups: str) -> None:
     assert outlast("audit", "store", cwd=tmp_path).returncode == EXIT_OK
     code, out = launch(tmp_path, groups, f"--checkpoint.store={tmp_path}/store", host="second")
     assert code == EXIT_OK and "the script trains in" not in out, out
+
+
+@pytest.mark.parametrize("later", [TRAINER, PORT], ids=["trainer", "run"])
+def test_a_loop_before_another_kind_of_training_keeps_its_checkpoints(tmp_path: Path, later: str) -> None:
+    write(tmp_path, EPOCHS.replace("finish(model)", "") + later if later is TRAINER else EPOCHS + later)
+    code, out = launch(tmp_path, f"--checkpoint.store={tmp_path}/store")
+    assert code == EXIT_OK and "training 2 of the program" in out and "warning:" not in out, out
+    assert (tmp_path / "store/checkpoints/step-00000018").exists() and "verified the resume" in out, out
+    assert ("trainings/2/checkpoints/step-00000004" in out) == (later is TRAINER), out
+    write(tmp_path, EPOCHS)
+    assert result(tmp_path) == plain_result(tmp_path)
+
+
+def test_a_probe_does_not_displace_the_training(tmp_path: Path) -> None:
+    write(tmp_path, PROBE)
+    store = f"--checkpoint.store={tmp_path}/store"
+    code, out = launch(tmp_path, store, host="first")
+    assert code == EXIT_STOPPED and "stopped: step 8 " in out and "warning" not in out, out
+    write(tmp_path, PROBE.replace("fit(True, size)", "fit(True, batch_size=size)"))
+    code, out = launch(tmp_path, store, host="edited")
+    assert code == EXIT_REFUSED and "no longer has the line that made a few trial steps" in out, out
+    write(tmp_path, PROBE.replace("(8, 4)", "(16, 8, 4)"))  # as on another GPU
+    code, out = launch(tmp_path, store)
+    write(tmp_path, PROBE)
+    assert code == EXIT_OK and "verified the resume" in out and result(tmp_path) == plain_result(tmp_path), out
+    assert not [*tmp_path.glob("store/trainings/*/checkpoints/*")]
+    assert outlast("audit", "store", cwd=tmp_path).returncode == EXIT_OK
+
+
+def test_a_file_that_runpy_starts_may_have_the_loops(tmp_path: Path) -> None:
+    write(tmp_path, EPOCHS)
+    (tmp_path / "train.py").rename(tmp_path / "recipe.py")
+    (tmp_path / "train.py").write_text("import runpy\nrunpy.run_path('../recipe.py', run_name='__main__')")
+    code, out = launch(tmp_path)
+    assert code == EXIT_OK and "verified the resume" in out and result(tmp_path) == plain_result(tmp_path), out
+
+
+def test_an_hdf5_file_that_training_creates_is_a_result(tmp_path: Path) -> None:
+    """The module stands in for that of h5py, whose writes Python doesn't see either."""
+    (tmp_path / "h5py").mkdir()
+    (tmp_path / "h5py" / "h5f.py").write_text(
+        "import ctypes\ncreate = lambda name: ctypes.CDLL(None).creat(name, 0o644)"
+    )
+    save = (
+        "    os.write(file := h5f.create(b'%d.h5' % epoch), repr(model[0].bias).encode()), os.close(file)\n    for i,"
+    )
+    start = "from h5py import h5f\nassert not os.path.exists('1.h5')"
+    write(tmp_path, start + EPOCHS.replace("    for i,", save))
+    code, out = launch(tmp_path, f"--checkpoint.store={tmp_path}/store")
+    assert code == EXIT_OK and result(tmp_path) == plain_result(tmp_path), out
+    for name in ("1.h5", "2.h5"):
+        assert (tmp_path / "store/outputs" / name).read_text() == (tmp_path / "plain" / name).read_text()
+
+
+def test_only_an_optimizers_step_in_a_cuda_graph_is_rejected(tmp_path: Path) -> None:
+    graph = "sys.is_capturing = True\nmodel(torch.ones(2, 4)).sum().backward()\nsys.is_capturing = False\n"
+    write(tmp_path, CAPTURE + graph + EPOCHS)
+    code, out = launch(tmp_path)
+    assert code == EXIT_OK and "verified the resume" in out, out
 
 
 def test_finding_loops_can_be_forbidden_or_forced(tmp_path: Path) -> None:
@@ -261,16 +358,17 @@ def test_finding_loops_can_be_forbidden_or_forced(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("for x in loader:\n    model(x)", "or the step() of a torch.optim optimizer"),
+        ("for x in loader:\n    model(x)", "or a loop that updates weights"),
         ("update(torch.randn(4, 4))", "in no `for` or `while` loop"),
-        ("def steps():\n    for x in loader:\n        yield update(x)\n[*steps()]", "has a `yield`"),
+        ("def steps():\n    for x in loader:\n        yield update(x)\n[*steps()]", "yields to code that a resume"),
+        (CAPTURE + "for x in loader:\n    update(x)\nsys.is_capturing = True\nupdate(x)", "step in a CUDA graph"),
         (
             "import multiprocessing\ndef train():\n    for x in loader:\n        update(x)\n"
             "(child := multiprocessing.get_context('fork').Process(target=train)).start()\nchild.join()",
             "It trains in a child process",
         ),
     ],
-    ids=range(4),
+    ids=range(5),
 )
 def test_what_does_not_fit_gets_one_line(tmp_path: Path, text: str, message: str) -> None:
     write(tmp_path, text)

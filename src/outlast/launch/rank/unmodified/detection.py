@@ -16,8 +16,10 @@ _ENTRY_POINTS = {("outlast.programs.api.run", "run"), *((f"{package}.trainer", "
 
 
 def imports_outlast() -> bool:
-    """Return whether a run has begun, or a module or running function has imported `outlast`, `run` or `survive`."""
-    if launch_context.has_begun or is_running_torchtitan_train():  # the search would slow that program's restart
+    """Return whether the script has begun a run, or a module or running function has imported outlast to do so."""
+    if launch_context.has_begun and not launch_context.is_unmodified:
+        return True
+    if is_running_torchtitan_train():  # the search would slow that program's restart
         return launch_context.has_begun
     packages = _PACKAGES[1:] if outlast._used & _HELPERS else _PACKAGES
     return any(

@@ -6,17 +6,17 @@
 import os
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import torch
-from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from outlast.config.context.launch_context import launch_context
-from outlast.config.context.loop_plan import LoopPlan
+from outlast.config.context.loop_plan import LoopPlan, ProbeSite
 from outlast.core.parallel import first_line
 from outlast.errors import UserError
 from outlast.launch.rank.unmodified.detection import imports_outlast
@@ -24,7 +24,8 @@ from outlast.launch.rank.unmodified.plain_loop import OWN_RESUME_REMEDY, TRAINER
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
 from outlast.launch.replicas.start_requests import wait_for_restart
 from outlast.programs.loops import source
-from outlast.programs.loops.discovery import FoundLoop, LoopFinder
+from outlast.programs.loops.backward_passes import is_capturing
+from outlast.programs.loops.discovery import FoundLoop, LoopFinder, Update
 from outlast.programs.loops.instrumentation import instrumenting
 from outlast.programs.records.loop_files import write_loop_plan
 from outlast.utils.files.own_writes import own_writes
@@ -32,14 +33,14 @@ from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice
 
 if TYPE_CHECKING:
-    from outlast.programs.loops.runtime import LoopRuntime
+    from outlast.programs.loops.probes import Probes
 
 MAX_WARM_UP_STEPS = 100
 """After this many steps in a loop that the launch can't resume, no trainer is expected any more."""
 
 
 class OwnLoops:
-    """Watches the optimizer steps that nothing manages, and makes the loops that are already known resumable.
+    """Watches the updates that nothing manages, and makes the loops that are already known resumable.
 
     Args:
         plan: What the launcher knows.
@@ -52,9 +53,11 @@ class OwnLoops:
         self._run_dir = run_dir
         self._is_forced = is_forced
         self._pid = os.getpid()
-        self._finder = LoopFinder()
+        self._finder = LoopFinder(self._is_watching, self._on_update)
+        self._is_managed = False
+        """Whether the first training is that of a trainer or of `outlast.run`."""
         self._lookups = RankLookups()
-        self._runtime: LoopRuntime | None = None
+        self._probes: Probes | None = None
         self._patches = ExitStack()
         """Holds what stays replaced for the life of the process."""
         self._num_steps = 0
@@ -62,30 +65,37 @@ class OwnLoops:
 
     def install(self, before_training: Callable[[], None]) -> None:
         """Install the hooks, before the script runs. `before_training` is called when it enters known loops."""
+        register_optimizer_step_pre_hook(self._reject_captured_step)
         self._patches.enter_context(self._finder.installed())
-        register_optimizer_step_pre_hook(self._on_step)
         if self._plan.nests:
             from outlast.programs.data.positions.loader_positions import LoaderPositions
-            from outlast.programs.loops.runtime import LoopRuntime  # other programs load neither
+            from outlast.programs.loops.probes import Probes
+            from outlast.programs.loops.runtime import LoopRuntime  # other programs load none of these
 
             self._patches.enter_context((loaders := LoaderPositions()).installed())
-            self._runtime = LoopRuntime(self._plan.nests, loaders, before_training)
-            self._patches.enter_context(instrumenting(self._plan.nests, self._runtime, reject))
+            self._probes = Probes(self._plan.probes, self._add_probes)
+            runtime = LoopRuntime(self._plan, loaders, self._probes, before_training)
+            loaders.is_suspended = lambda: _is_training() and not runtime.training
+            self._patches.enter_context(instrumenting(self._plan.nests, runtime, reject))
         elif not self._plan.obstacle:
             self._patches.enter_context(self._lookups.installed())
             launch_context.on_early_failure = self._on_early_failure
 
     def on_other_training(self) -> None:
-        """Handle the start of a supported trainer or of `outlast.run`, before which all steps were a warm-up."""
-        if os.getpid() == self._pid and self._plan.nests:
-            self._start_again(LoopPlan(is_warm_up=True))
-        if os.getpid() == self._pid and self._plan.hides_rank:  # a passing failure must not change what it computes
+        """Handle the start of a supported trainer or of `outlast.run`."""
+        if os.getpid() != self._pid:
+            return
+        if self._probes:  # it follows the script's loops as a further training
+            launch_context.pending_end.close()
+            self._probes.before_training()
+            return
+        if self._plan.hides_rank:  # a passing failure must not change what it computes
             self._start_again(LoopPlan(needs_rank=True))
-        self._finder.is_paused = True
+        self._is_managed = True
 
     def _on_early_failure(self, error: Exception) -> None:
         """Start again as plain `python` would, if torchrun's variables may have caused an error, or undo that."""
-        if self._finder.is_paused or self._plan.needs_rank or isinstance(error, UserError):
+        if self._is_managed or self._plan.needs_rank or isinstance(error, UserError):
             return
         if self._plan.hides_rank:
             if names_torchrun_variable(error):
@@ -95,45 +105,53 @@ class OwnLoops:
             logger.info(StartupNotice("found_loops", message))
             self._start_again(LoopPlan(hides_rank=True))
 
-    def _on_step(self, optimizer: Optimizer, *_: object) -> None:
-        if self._finder.is_paused or (self._runtime and self._runtime.training):
+    def _reject_captured_step(self, *_: object) -> None:
+        """Reject a step in a CUDA graph. A replay calls no hook, and changes tensors without counting versions."""
+        if self._is_managed or torch.compiler.is_compiling():
             return
-        examine: Any = torch.compiler.disable(self._examine_step)  # tracing it would print warnings
-        examine(optimizer)
+        if is_capturing() and not imports_outlast():
+            reject(
+                "the script captures an optimizer's step in a CUDA graph, whose replays can't be checkpointed: call "
+                f"step() outside the graph, as with torch.cuda.make_graphed_callables. {OWN_RESUME_REMEDY}"
+            )
 
-    def _examine_step(self, optimizer: Optimizer) -> None:
-        if os.getpid() != self._pid:
+    def _is_watching(self) -> bool:
+        return not (self._is_managed or launch_context.is_probing or _is_training())
+
+    def _on_update(self, update: Update) -> None:
+        if os.getpid() != self._pid or (not self._is_forced and _is_in_trainer()):
             return
-        if not self._is_forced and _is_in_trainer():
-            return
-        if not (loops := self._finder.nest_of_step(optimizer)):
+        if not update.loops:
             self._on_unresumable_update(
                 "makes its optimizer steps in no `for` or `while` loop that outlast can resume: expected one that is "
-                "in a source file, and that begins after the optimizer is created"
+                "in a source file"
             )
-        elif self._plan.nests:
-            self._on_later_loops(loops)
+        elif self._probes:
+            if update.nest not in self._plan.nests:  # the runtime has asked already if it knows the loops
+                self._probes.before_training()
+            self._on_later_loops(update)
         elif not (self._is_forced or self._num_steps) and imports_outlast():
-            self._finder.is_paused = True
+            self._is_managed = True
         else:
-            self._on_first_loops(loops)
+            self._on_first_loops(update)
 
-    def _on_first_loops(self, loops: list[FoundLoop]) -> None:
+    def _on_first_loops(self, update: Update) -> None:
         """Start again with some loops, or if that is impossible, reject them unless they turn out to be a warm-up."""
-        obstacle = self._plan.obstacle or _describe_obstacle(loops)
+        obstacle = self._plan.obstacle or _describe_obstacle(update.loops)
         if not obstacle:
-            self._add_nest(loops)
+            self._add_nest(update)
         self._num_steps += 1
-        why = f"trains in its own loop, {loops[-1]}, but {obstacle}"
+        why = f"trains in its own loop, {update.loops[-1]}, but {obstacle}"
         self._on_unresumable_update(why, is_too_long=self._num_steps > MAX_WARM_UP_STEPS)
 
-    def _on_later_loops(self, loops: list[FoundLoop]) -> None:
+    def _on_later_loops(self, update: Update) -> None:
         """Start again with one more nest, or if that is impossible, reject a long training in it."""
-        is_known = tuple(loop.site for loop in loops) in self._plan.nests
+        loops = update.loops
+        is_known = update.nest in self._plan.nests
         if is_known and not launch_context.has_begun:
             reject(f"the script's loop {loops[0]} can't be rewritten: expected Python to load its module from source")
         if not (is_known or _describe_obstacle(loops)) and launch_context.plan.allows_several_trainings:
-            self._add_nest(loops)
+            self._add_nest(update)
         obstacle = _describe_obstacle(loops) or "that can't be a training of its own: launch it separately"
         self._on_unresumable_update(f"trains again in {loops[-1]}, but {obstacle}")
 
@@ -145,12 +163,14 @@ class OwnLoops:
         if is_too_long:
             reject(f"the script {why}. If that is a warm-up, pass --find-loops false. {OWN_RESUME_REMEDY}")
 
-    def _add_nest(self, loops: list[FoundLoop]) -> NoReturn:
-        inside_out = " in ".join(map(str, reversed(loops)))
+    def _add_nest(self, update: Update) -> NoReturn:
+        inside_out = " in ".join(map(str, reversed(update.loops)))
         logger.info(StartupNotice("found_loops", f"outlast: the script trains in {inside_out}"))
-        nests = (*self._plan.nests, tuple(loop.site for loop in loops))
         hides_rank = self._plan.hides_rank or (self._lookups.are_unneeded and not self._plan.needs_rank)
-        self._start_again(LoopPlan(nests, hides_rank=hides_rank))
+        self._start_again(replace(update.added_to(self._plan), hides_rank=hides_rank))
+
+    def _add_probes(self, probes: Sequence[ProbeSite]) -> NoReturn:
+        self._start_again(replace(self._plan, probes=(*self._plan.probes, *probes)))
 
     def _start_again(self, plan: LoopPlan) -> NoReturn:
         """Give the launcher another plan, and wait until it kills this process."""
@@ -159,13 +179,17 @@ class OwnLoops:
         wait_for_restart()
 
 
+def _is_training() -> bool:
+    return launch_context.has_begun and not (launch_context.is_between_trainings or launch_context.has_finished)
+
+
 def _is_in_trainer() -> bool:
     callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
     return not TRAINER_MODULES.keys().isdisjoint(callers)
 
 
-def _describe_obstacle(loops: list[FoundLoop]) -> str:
+def _describe_obstacle(loops: Sequence[FoundLoop]) -> str:
     """Return why some loops can't be resumed, or ""."""
-    if loop := next((loop for loop in loops if source.suspends(loop.node)), None):
-        return f"{loop} has a `yield` or an `await`, so it can't be resumed: port it, as `outlast docs own-loop` shows"
+    if loop := next((loop for loop in loops if source.awaits(loop.node)), None):
+        return f"{loop} has an `await`, so it can't be resumed: port it, as `outlast docs own-loop` shows"
     return ""

@@ -148,7 +148,8 @@ def _on_run() -> None:
 
 
 def _on_step(*_: object) -> None:
-    if _has_run():
+    context = getattr(sys.modules.get(_CONTEXT_MODULE), "launch_context", None)
+    if _has_run() or (context and context.is_probing):
         return
     callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())}
     if os.getpid() != _rank_pid and callers & TRAINER_MODULES.keys():

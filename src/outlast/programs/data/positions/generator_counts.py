@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from outlast.config.context.loop_plan import has_training_loop
 from outlast.programs.data.positions.inputs import DrawLog, LoaderInputs, Values
 from outlast.programs.data.positions.readers import MARKER
 from outlast.utils.code_events import watch_code
@@ -126,6 +127,8 @@ class GeneratorCounts:
 
     def watch(self, code: CodeType) -> bool:
         """Count the generators with some code that start from now on. Return False if that is impossible."""
+        if has_training_loop(code):
+            return False
         self._codes[id(code)] = code
         return watch_code(code, self._callbacks)
 

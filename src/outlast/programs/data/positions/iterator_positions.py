@@ -17,12 +17,14 @@ from typing import Any
 
 import torch
 
+from outlast.config.context.loop_plan import has_training_loop
 from outlast.programs.data.positions.generator_counts import CountedGenerator, counted_of
 from outlast.programs.data.positions.iterator_parts import Position, advance, parts_of, position_of, reads_loader
 from outlast.programs.data.positions.iterator_recipes import Recipe, Recipes
 from outlast.programs.data.positions.observed_iterator import ObservedIterator
 from outlast.programs.data.positions.prefetch_queues import PrefetchQueues, is_bounded_queue
-from outlast.programs.data.positions.readers import assign_on_stack, values_on_stack
+from outlast.programs.data.positions.readers import assign_on_stack, members_of, values_on_stack
+from outlast.programs.data.streams.hidden_state import reachable
 from outlast.programs.data.streams.state_encoding import decode_state, encode_state
 from outlast.utils.references import reference_to
 from outlast.utils.user_sources import is_user_module
@@ -60,6 +62,8 @@ class IteratorPositions:
         self._counts = self._maker.counts
         self._queues = PrefetchQueues()
         self._found = dict[str, _Found]()
+        self._headers = dict[int, tuple[Any, list[_Found]]]()
+        """By depth, the value of each open loop's header, and the iterators that existed when it was entered."""
         self._made = dict[str, Any]()
         """The iterators that a replay has made from their recipes."""
         self._lost = dict[str, str]()
@@ -81,6 +85,14 @@ class IteratorPositions:
         if not depth:  # before the values of a later pass are restored, which the threads would use too early
             self._taken_before_pass = self._stored.get("taken_before_pass", {})
             self._advance_queues(self._taken_before_pass)
+
+    def note_header(self, depth: int, iterable: Any) -> None:
+        """Note what the loop at some depth is about to iterate over."""
+        self._headers[depth] = iterable, [*self._found.values()]
+
+    def leave(self, depth: int) -> None:
+        """Note that the loop at some depth has ended."""
+        self._headers.pop(depth, None)
 
     def begin_pass(self, depth: int) -> None:
         """Note that an outer loop begins a pass. A resume in it doesn't repeat what earlier passes have made."""
@@ -157,11 +169,23 @@ class IteratorPositions:
     # Saving ----------------------------------------------------------------------------------------
 
     def restores(self, value: Any) -> bool:
-        """Return whether a value is an iterator or a file whose position is part of this state."""
+        """Return whether a value is an iterator or a file whose position is part of this state, or the loops' own."""
+        if _is_iterator(value) and any(has_training_loop(each.gi_code) for each in _generators_in(value)):
+            return True
+        if _is_iterator(value) and self._is_made_by_header(value):
+            return True
         if not _is_iterator(value) or position_of(value) is None:
             return False
         is_known = any(value is each for each in self._known().values())
         return is_known or reads_loader(value) or self._maker.describe(value) is not None
+
+    def _is_made_by_header(self, iterator: Any) -> bool:
+        """Return whether an iterator is new in an open loop's iterable. Skipping the items then makes and moves it."""
+        for iterable, earlier in self._headers.values():
+            is_new = all(found.value() is not iterator for found in earlier)
+            if is_new and any(part is iterator for _, part in reachable(iterable, children=_parts_of_iterable)):
+                return True
+        return False
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Return the positions, and fill in `recipes`."""
@@ -271,6 +295,13 @@ class IteratorPositions:
 def _is_iterator(value: Any) -> bool:
     """Return whether a value is an iterator or a file, other than one of a loader, which this must not keep alive."""
     return isinstance(value, Iterator | io.IOBase) and not isinstance(value, ObservedIterator)
+
+
+def _parts_of_iterable(owner: Any) -> list[tuple[Any, Any]]:
+    """Return the objects in another. The variables of a generator count, because `__iter__` may be one."""
+    if isinstance(owner, GeneratorType) and owner.gi_frame:
+        return [*owner.gi_frame.f_locals.items()]
+    return members_of(owner, enters_iterators=True)
 
 
 def _is_exhausted(iterator: Any) -> bool:

@@ -81,6 +81,8 @@ class LoaderPositions:
         self.stand_ins = dict[str, Any]()
         self.on_batch: Callable[[Any], None] = lambda _: None
         """Called with each batch that a loader delivers, except in a replay."""
+        self.is_suspended: Callable[[], bool] = lambda: False
+        """Returns whether a trainer or `outlast.run` is reading the data, and keeps its position itself."""
         self.num_workers = 0
         """The number of workers of the loader that was read last."""
         self.has_unordered_workers = False
@@ -352,10 +354,11 @@ class LoaderPositions:
             initialize(loader, *args, **kwargs)
             self._source_of(loader)
 
-        with (
-            replaced(cls, "__init__", register),
-            replaced(cls, "_get_iterator", lambda loader: self._create_iterator(loader, create)),
-        ):
+        @wraps(create)  # so that a later trainer doesn't take this for the method of a subclass
+        def create_observed(loader: Any) -> Any:
+            return create(loader) if self.is_suspended() else self._create_iterator(loader, create)
+
+        with replaced(cls, "__init__", register), replaced(cls, "_get_iterator", create_observed):
             yield
 
     def _source_of(self, loader: Any) -> ObservedLoader:

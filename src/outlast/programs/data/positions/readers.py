@@ -4,6 +4,7 @@ Their own state, such as a counter or a batch that they have read ahead, can't b
 again, and their n-th pass is then the one that the earlier process has recorded as their n-th.
 """
 
+import functools
 import gc
 import inspect
 import io
@@ -17,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from outlast.config.context.loop_plan import has_training_loop
 from outlast.programs.data.batch_contents import hash_on_host
 from outlast.programs.data.positions.loader_pass import LoaderPass
 from outlast.programs.data.streams.hidden_state import children_of, reachable
@@ -159,7 +161,7 @@ class Reader:
 def outermost_generator(frame: types.FrameType | None) -> types.FrameType | None:
     """Return the last of the generators' frames that follow one another on the stack, starting with a given one."""
     found = None
-    while frame and frame.f_code.co_flags & inspect.CO_GENERATOR:
+    while frame and frame.f_code.co_flags & inspect.CO_GENERATOR and not has_training_loop(frame.f_code):
         found = frame
         frame = frame.f_back
     return found
@@ -210,10 +212,18 @@ def members_of(owner: Any, enters_iterators: bool = False) -> list[tuple[Any, An
     if str(type(owner).__module__).startswith("outlast."):
         return []
     if type(owner).__dictoffset__ and not isinstance(owner, dict):
-        return [*getattr(owner, "__dict__", {}).items()]  # a `TypeVar` doesn't expose its dictionary
+        own = getattr(owner, "__dict__", {})  # a `TypeVar` doesn't expose its dictionary
+        return [*own.items(), *_iterators_of_class(type(owner))]
     if isinstance(owner, Iterator):
         return [*enumerate(gc.get_referents(owner))] if enters_iterators else []
     return children_of(owner)
+
+
+@functools.lru_cache(4096)
+def _iterators_of_class(cls: type) -> list[tuple[str, Any]]:
+    """Return the iterators that all instances of a class share, such as an `itertools.count`."""
+    members = (item for base in cls.__mro__ for item in vars(base).items())
+    return [(name, member) for name, member in members if issubclass(type(member), Iterator)]
 
 
 def assign_on_stack(path: str, value: Any) -> None:
