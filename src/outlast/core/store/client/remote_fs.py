@@ -6,6 +6,7 @@ fsspec lazily.
 """
 
 import errno
+import logging
 import math
 import os
 import re
@@ -27,7 +28,7 @@ from outlast.errors import StorageError, UserError
 from outlast.utils.background import run_cancellable
 from outlast.utils.files.atomic_fs import unique_suffix
 from outlast.utils.files.exclusive_creation import create_exclusive
-from outlast.utils.files.own_writes import own_writes
+from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.messages.credentials import excerpt
 
 STALLED_S = 600.0
@@ -45,6 +46,9 @@ S3_MAX_PARTS = 10_000
 
 CONFLICT_WAITS_S = tuple(backoff(patience_s=2.6, first_s=0.1))
 """Seconds to wait before each retry of a conditional write, when another interferes (HTTP 409, or 429 on R2)."""
+
+# The driver for directories runs in the script's process, whose own log would get a line for each file of the store.
+logging.getLogger("fsspec.local").addFilter(lambda _: not is_own_write())
 
 
 class _Progress:

@@ -317,3 +317,10 @@ def test_a_name_before_the_at_sign_is_not_a_secret(address: str, has_secret: boo
     monkeypatch.setattr("importlib.util.find_spec", lambda _: os.__spec__)  # as if the drivers were installed
     with pytest.raises(ConfigError, match="password or signature") if has_secret else nullcontext():
         check_store("checkpoint.store", address)
+
+
+def test_only_the_scripts_own_files_appear_in_its_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG")
+    RemoteFS(str(tmp_path)).write("of_the_store", b"")
+    fsspec.filesystem("file").pipe_file(str(tmp_path / "of_the_script"), b"")
+    assert "of_the_store" not in caplog.text and "of_the_script" in caplog.text
