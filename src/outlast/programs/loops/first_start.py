@@ -5,6 +5,7 @@ script doesn't find a checkpoint of its own. But it may load one from elsewhere,
 then has other weights, and other numbers such as `start_epoch` and `best_loss`.
 """
 
+import os
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from types import NoneType
@@ -46,6 +47,7 @@ class ScriptStart:
             Those that are None follow. Strings are omitted, because they may be secrets or belong to a host.
         seed: The first seed that it has set, unless that is a random one.
         hides_files: Whether restarts don't see the run's files. See `migrations/own_resume.py` for the other runs.
+        pid: Its process id.
     """
 
     weights: str
@@ -53,6 +55,7 @@ class ScriptStart:
     numbers: dict[str, Any]
     seed: int | None = None
     hides_files: bool = False
+    pid: int = 0
 
 
 def describe_start(program: TrackedProgram) -> ScriptStart:
@@ -65,6 +68,7 @@ def describe_start(program: TrackedProgram) -> ScriptStart:
         numbers={entry.name_of(key): value for entry, key, value in members[:_MAX_NUMBERS]},
         seed=None if _has_random_seed() else ScriptSeeds.first,
         hides_files=True,
+        pid=os.getpid(),
     )
 
 
@@ -127,11 +131,13 @@ def _may_follow_from_seed(value: Any) -> bool:
 
 def _changed_members(program: TrackedProgram, first: ScriptStart) -> list[Member]:
     """Return the numbers that differ from those of the first start, and what was None then, such as a path."""
-    return [
-        (entry, key, value)
-        for entry, key, value in _members(program, (*_NUMBERS, str, NoneType))
-        if repr(first.numbers.get(entry.name_of(key), value)) != repr(value)
-    ]
+    changed = list[Member]()
+    for entry, key, value in _members(program, (*_NUMBERS, str, NoneType)):
+        first_value = first.numbers.get(entry.name_of(key), value)
+        is_own_pid = first_value == first.pid and value == os.getpid()
+        if repr(first_value) != repr(value) and not is_own_pid:
+            changed.append((entry, key, value))
+    return changed
 
 
 def _members(program: TrackedProgram, types: tuple[type, ...]) -> Iterator[Member]:

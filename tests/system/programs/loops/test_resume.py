@@ -112,7 +112,8 @@ def test_a_script_that_has_loaded_another_checkpoint_is_rejected_unless_that_is_
     [
         "torch.manual_seed(os.getpid())",
         "import time\nnow, seed = time.time_ns(), os.getpid()\ntorch.manual_seed(seed)\nscore = torch.rand(1).item()",
-        "num_cores = os.getpid()",
+        "num_cores = os.getpid() + 1",
+        "owner = os.getpid()\ntorch.rand(owner % 100_000)",  # as if only the first start had filled a cache
     ],
 )
 def test_another_seed_or_another_number_alone_is_accepted(tmp_path: Path, start: str) -> None:
