@@ -100,3 +100,26 @@ def test_a_later_resume_on_another_host_does_not_call_the_run_bitwise(tmp_path: 
 def resume_checks(run_dir: Path) -> list[CheckedResume]:
     events = [event for event in read_events(run_dir) if event["kind"] == "resume_check"]
     return [CheckedResume(*(event[field] for field in CheckedResume._fields)) for event in events]
+
+
+LAZY_PACKAGE = """
+import importlib, types
+
+class Lazy(types.ModuleType):
+    def __getattr__(self, name):
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(importlib.import_module(self.__name__), name)
+
+scales = Lazy("helpers.scales")
+"""
+
+
+def test_a_module_that_replaces_its_stand_in_is_no_loss(tmp_path: Path) -> None:
+    (tmp_path / "helpers").mkdir()
+    (tmp_path / "helpers" / "__init__.py").write_text(LAZY_PACKAGE)
+    (tmp_path / "helpers" / "scales.py").write_text("def halve(x):\n    return x / 2\n")
+    loop = "from helpers import scales\nfor step in range(12):\n    update(scales.halve(torch.randn(4, 4)))\n"
+    script = Script(tmp_path, f"{SETUP}{loop}    stepped()\nfinish(model)")
+    outcomes = [script.run(3, fault_after=5), script.run(3)]
+    assert outcomes[-1].result == script.expected and all("warning" not in each.output for each in outcomes), outcomes

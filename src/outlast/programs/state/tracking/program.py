@@ -324,7 +324,7 @@ class TrackedProgram:
         is_helper = is_new and record.problem not in ("", ITERATOR) and is_librarys
         if record.problem == ITERATOR:
             is_helper = self.is_saved_elsewhere(change.entry.value if change.value is MISSING else change.value)
-        return is_helper or self.is_cache(change) or change.entry in self.derived
+        return is_helper or _is_import(change) or self.is_cache(change) or change.entry in self.derived
 
     def apply(self, records: Sequence[Record], roots: Collection[str]) -> list[Record]:
         """Make the recorded changes, and undo all others under `roots`. Return the records that couldn't be applied.
@@ -373,6 +373,13 @@ class TrackedProgram:
 def _left_to_process(record: Record) -> Record:
     """Return the record of a value that a process makes on demand, which it wouldn't if it found a placeholder."""
     return record._replace(is_optional=True, text="" if record.problem == SECRET else record.text)
+
+
+def _is_import(change: Change) -> bool:
+    """Return whether Python has put a module into its package, where a stand-in that imports it may have been."""
+    if change.entry.kind is not Kind.VARIABLES or not issubclass(type(change.value), types.ModuleType):
+        return False
+    return sys.modules.get(f"{change.entry.value.get('__name__')}.{change.key}") is change.value
 
 
 def reachable_entries(scope: Scope, max_objects: int = _WITHOUT_ELEMENTS.objects) -> list[Entry]:
