@@ -338,7 +338,7 @@ class ScriptTraining:
         resume = self._resume
         assert resume is not None
         with self._restoring():
-            self._iterators.finish_replay(self._loaders.finish_replay, resume.restore_values)
+            self._iterators.finish_replay(self._loaders, resume.restore_values)
             self._muted_output.discard()
             if (files := self._engine.launcher.files) and not self.ending:
                 files.arrive_again(self._engine.ranks)

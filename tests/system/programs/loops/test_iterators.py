@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from own_loops.forks import Script
 
 from tests.system.programs.loops.test_data_sources import GENERATORS, finish_after_faults
@@ -70,3 +71,35 @@ def check_source(directory: Path, before: str, batch: str, inner_loop: str = "fo
 
 def test_a_generator_that_the_innermost_loop_replaces_continues(tmp_path: Path) -> None:
     check_source(tmp_path, "make = lambda: one_epoch(rows, 1, 2, length=4)\nsource = make()", "take()")
+
+
+LAZY_LOADER = """
+class Remembering(DataLoader):
+    def __iter__(self):
+        self.latest = super().__iter__()
+        return self.latest
+
+class Noise:
+    def __call__(self):
+        if not hasattr(self, "loader"):
+            self.loader = LOADER
+            self.batches = iter(self.loader)
+        try:
+            return next(self.batches)
+        except StopIteration:
+            self.batches = iter(self.loader)
+            return next(self.batches)
+
+noise = Noise()
+"""
+
+
+@pytest.mark.parametrize(
+    "loader",
+    [
+        "Remembering(Noisy(20), 4, shuffle=True)",
+        "DataLoader(Noisy(28), 4, True, num_workers=1, persistent_workers=True, multiprocessing_context='fork')",
+    ],
+)
+def test_a_loader_that_the_first_step_creates_continues(tmp_path: Path, loader: str) -> None:
+    check_source(tmp_path, LAZY_LOADER.replace("LOADER", loader), "x + noise()", "for x in loader")

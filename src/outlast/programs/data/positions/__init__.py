@@ -25,5 +25,6 @@ It must neither save nor report an iterator for which `restores()` is true, nor 
 A *pass* is one iteration over a loader (`loader_pass.py`). `observed_iterator.py` records and repeats it, with the help
 of `fetching.py` in the workers. `readers.py` covers the loops and generators through which the script reads it.
 
-`iterator_positions.py` covers the script's other iterators, its files and its queues.
+`iterator_positions.py` covers the script's other iterators, its files and its queues, and `new_loaders.py` those
+of the loaders that training creates.
 """

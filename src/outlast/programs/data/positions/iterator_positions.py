@@ -21,6 +21,8 @@ from outlast.config.context.loop_plan import has_training_loop
 from outlast.programs.data.positions.generator_counts import CountedGenerator, counted_of
 from outlast.programs.data.positions.iterator_parts import Position, advance, parts_of, position_of, reads_loader
 from outlast.programs.data.positions.iterator_recipes import Recipe, Recipes
+from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.data.positions.new_loaders import NewLoaders, recreate_iterators
 from outlast.programs.data.positions.observed_iterator import ObservedIterator
 from outlast.programs.data.positions.prefetch_queues import PrefetchQueues, is_bounded_queue
 from outlast.programs.data.positions.readers import assign_on_stack, members_of, values_on_stack
@@ -61,11 +63,12 @@ class IteratorPositions:
         self._maker = Recipes(self._known)
         self._counts = self._maker.counts
         self._queues = PrefetchQueues()
+        self._new_loaders = NewLoaders()
         self._found = dict[str, _Found]()
         self._headers = dict[int, tuple[Any, list[_Found]]]()
         """By depth, the value of each open loop's header, and the iterators that existed when it was entered."""
         self._made = dict[str, Any]()
-        """The iterators that a replay has made from their recipes."""
+        """The iterators that a replay has made."""
         self._lost = dict[str, str]()
         self._taken_before_pass = dict[str, int]()
         """How many items each queue had given when the outermost loop began its pass."""
@@ -81,6 +84,7 @@ class IteratorPositions:
             for code in _generator_codes(value for _, value in values):
                 self._counts.watch(code)
             self._queues.open()
+            self._new_loaders = NewLoaders(values)
         self._update(values, depth)
         if not depth:  # before the values of a later pass are restored, which the threads would use too early
             self._taken_before_pass = self._stored.get("taken_before_pass", {})
@@ -194,7 +198,8 @@ class IteratorPositions:
         known = self._known()
         iterators = {}
         ended = list[str]()
-        for path, value in values_on_stack(enters_iterators=False):
+        values = values_on_stack(enters_iterators=False)
+        for path, value in values:
             known_path = next((each for each in known if known[each] is value), None)
             position = position_of(value) if _is_iterator(value) else None
             if position is None or (reads_loader(value) and len(parts_of(value)) == 1):
@@ -210,6 +215,7 @@ class IteratorPositions:
             "taken": self._taken_from_queues(),
             "taken_before_pass": self._taken_before_pass,
             "ended": ended,
+            "of_new_loaders": self._new_loaders.describe(values),
             "has_recipes": bool(self.recipes),
         }
         if not any(state.values()):
@@ -250,17 +256,18 @@ class IteratorPositions:
         stored = self._stored.get("iterators", {})
         self._stored["iterators"] = {path: each for path, each in stored.items() if not each["reads_loader"]}
 
-    def finish_replay(self, replay_loaders: Callable[[], None], restore_values: Callable[[], None]) -> None:
+    def finish_replay(self, loaders: LoaderPositions, restore_values: Callable[[], None]) -> None:
         """Move the iterators to their stored positions. The caller then restores the RNGs and the other values.
 
         Args:
-            replay_loaders: Moves the loaders' iterators, which only works after their wrappers have been advanced.
+            loaders: Moves the loaders' iterators, which only works after their wrappers have been advanced.
             restore_values: Gives the script the checkpoint's values, including `recipes`.
         """
         self._advance_known(around_loaders=True)
         self._advance_queues(self._stored.get("taken", {}))
-        replay_loaders()
-        self._made = {path: iter(()) for path in self._stored.get("ended", ()) if path in self._found}
+        self._made = recreate_iterators(self._stored.get("of_new_loaders", {}), loaders.create_idle, restore_values)
+        loaders.finish_replay()
+        self._made |= {path: iter(()) for path in self._stored.get("ended", ()) if path in self._found}
         if self._stored.get("has_recipes"):
             restore_values()
         for path, recipe in [*self.recipes.items()]:

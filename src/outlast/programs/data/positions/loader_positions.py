@@ -272,6 +272,14 @@ class LoaderPositions:
         self._kept_loaders.clear()
         self.stand_ins.clear()
 
+    def create_idle(self, loader: Any) -> ObservedIterator:
+        """Return a new iterator that has drawn nothing and started no worker, for `finish_replay` to give a pass."""
+        with self._reading(Reader(stored=Reader())):
+            iterator = loader._get_iterator()
+        if loader.persistent_workers:
+            loader._iterator = iterator
+        return iterator
+
     def has_other_wrappers(self) -> bool:
         """Return whether the last replay has left a wrapper with other counters or buffers than it first had."""
         return not all(reader.is_like(stored) for reader, stored in self._replayed)
@@ -505,9 +513,7 @@ class LoaderPositions:
         for record in reversed(records):
             if not unused and loader is not None:
                 if loader.persistent_workers and loader._iterator is None:
-                    with self._reading(Reader(stored=Reader())):  # the workers start when the loader is next used
-                        unused.append(loader._get_iterator())
-                    loader._iterator = unused[0]
+                    unused.append(self.create_idle(loader))
                 if record.spans_steps and not record.has_ended:
                     source.claimable = record
             if unused:

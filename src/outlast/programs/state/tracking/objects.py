@@ -32,6 +32,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from torch.utils.hooks import RemovableHandle
 
 from outlast.core.gradients.numerics.rng import GENERATORS, load_generator_states
+from outlast.programs.data.positions.observed_iterator import ObservedIterator
 from outlast.utils.module_wrappers import unwrap
 from outlast.utils.stored_types import DICTS, SCALARS, TEXT_TYPES
 from outlast.utils.user_sources import is_user_module
@@ -243,6 +244,8 @@ class Scope:
             saved = ("state", "param_groups", "defaults") if id(value) in self.registered else ()
             for name in (*saved, *_MADE_ON_DEMAND):
                 found.pop(name, None)
+            # A loader may remember its latest iterator, which isn't stored with it.
+            found = {name: None if type(each) is ObservedIterator else each for name, each in found.items()}
         for base, is_inspected in self.filters.items():
             if issubclass(cls, base):
                 found = {name: member for name, member in found.items() if is_inspected(value, name)}
