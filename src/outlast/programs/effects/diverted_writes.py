@@ -123,7 +123,8 @@ class _Diversion:
         """Return whether the present call, which names some files, is the checked code's and not outlast's."""
         if not self.is_in_effect or is_own_write() or not any(self._covers(name, dir_fd) for name in names):
             return False
-        return not is_own_path(str(_file_path(names[0])), self._run_dir) and _is_called_by_program()
+        # The caller is the cheaper test, and decides for most of the calls that importing a library makes.
+        return _is_called_by_program() and not is_own_path(str(_file_path(names[0])), self._run_dir)
 
     def diverts_save(self, name: Any) -> bool:
         """Return whether native code is given a copy in place of a file, whoever calls it."""
