@@ -109,3 +109,23 @@ def test_a_restart_continues_a_file_that_the_code_before_training_has_begun(tmp_
     scenario = Scenario(tmp_path, script)
     scenario.interrupt_at("first")
     assert scenario.finish() == scenario.run_plainly()
+
+
+def test_logs_that_are_held_open_in_a_directory_with_a_new_name_have_each_row_once(tmp_path: Path) -> None:
+    before = """
+        out = Path(f"out/{time.time_ns()}")
+        out.mkdir(parents=True)
+        (out / "config.txt").write_text("read again, so that it stays in place")
+        (out / "config.txt").read_text()
+        logs = open(out / "buffered.txt", "w"), open(out / "appended.txt", "a", buffering=1)
+    """
+    body = "for log in logs: print(step, file=log)"
+    scenario = Scenario(tmp_path, loop(before, body, "for log in logs: log.close()"), has_store=True)
+    scenario.kill_at(2)
+    scenario.interrupt_at(7, stored_step=4)
+    scenario.disk = scenario.new_disk()
+    scenario.kill_at(10)
+    scenario.finish()
+    (first,) = (each for each in (scenario.disk / "out").iterdir() if not each.is_symlink())
+    for name in ("buffered.txt", "appended.txt"):
+        assert (first / name).read_text().split() == [*map(str, range(1, 13))], name

@@ -22,11 +22,13 @@ from outlast.launch.outputs.journal import note
 from outlast.launch.outputs.names import RESTARTS
 from outlast.launch.outputs.records import Write
 from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.programs.effects.open_files import hand_over
 from outlast.programs.records.script_start import first_value
 from outlast.utils.background import run_briefly
 from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.rank_env import RankEnv
+from outlast.utils.processes.shutdown import flush_files
 from outlast.utils.user_sources import is_installed
 
 _CWD = "$CWD"
@@ -208,10 +210,22 @@ def _replace_with_link(new: Path, old: Path) -> None:
                 if source.is_dir() and not source.is_symlink():
                     (old / source.relative_to(moved)).mkdir()
                 else:
-                    os.link(source, old / source.relative_to(moved), follow_symlinks=False)
-                    source.unlink()
+                    _move_file(source, old / source.relative_to(moved))
         if not new.is_dir():
             return
+
+
+def _move_file(source: Path, target: Path) -> None:
+    """Move a file, unless its target exists. Without peers, a log that the script holds open then continues that."""
+    try:
+        target.touch(exist_ok=False)  # a peer may be moving its own file there
+    except FileExistsError:
+        if launch_context.is_only_group and target.is_file() and source.is_file() and not source.is_symlink():
+            flush_files()
+            hand_over(source.resolve(), target, is_in_place=False)
+        return
+    # After a link and a deletion, Linux would list an open file under its old name, so no checkpoint would flush it.
+    source.replace(target)
 
 
 def _places(trainer: Any) -> Iterator[tuple[Any, str]]:

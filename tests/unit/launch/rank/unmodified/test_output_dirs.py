@@ -48,7 +48,7 @@ def test_all_files_end_in_the_first_directory(start: Start, tmp_path: Path, inne
         (out / f"after-{time}").touch()
     first = tmp_path / "mon/10"
     assert len([*first.glob("before-*"), *first.glob("after-*")]) == 6
-    assert sorted(file.read_text() for file in first.rglob("log")) == ["10", "11", "12"]
+    assert (first / "log").read_text() == "101112"
     assert (tmp_path / "tue/12" / inner.format(12)).resolve() == first / inner.format(10)
     assert not (tmp_path / "tue").is_symlink()
 
