@@ -71,6 +71,8 @@ class LaunchContext:
     GPUs. It may not return."""
     place_training: Callable[..., None] = lambda own_dir, is_custom_loop: None
     """Called with the directory that the program has chosen for a training, before its location is read from `plan`."""
+    link_output_dir: Callable[[Path, Path], None] = lambda mine, first: None
+    """Makes a directory that this process has named lead to the one that an earlier process has used instead."""
     take_warnings: Callable[[], list[str]] = list
     """Returns the warnings about the command line that had to wait until the program has parsed its arguments."""
     script_end: ScriptEnd | None = None

@@ -37,6 +37,7 @@ from outlast.programs.loops.data_parallel import connect_ranks
 from outlast.programs.loops.extension import Extension, LastExit
 from outlast.programs.loops.first_start import describe_start
 from outlast.programs.loops.moments import Moments, read_rngs, write_rngs
+from outlast.programs.loops.planned_dirs import PlannedDirs
 from outlast.programs.loops.position import Place, Position
 from outlast.programs.loops.resume import ScriptResume
 from outlast.programs.loops.session import Session
@@ -162,6 +163,10 @@ class ScriptTraining:
         if self._resume:
             self._first_start, self._settings = self._resume.compare_start(present, self._settings)
             self._has_own_resume = self._first_start.weights != present.weights and not self._first_start.hides_files
+        # A user who has changed the run may have chosen another directory on purpose.
+        stored_dirs = self._resume.loaded.planned_dirs if self._resume and not self._resume.is_changed else {}
+        self._planned_dirs = PlannedDirs(program, stored_dirs)
+        self._planned_dirs.link_to_first()
         self._iterators.load_state_dict(place.iterators if place else {})
         write_rngs(self._rngs_at_entry)  # a library that the run has imported may have drawn from them
         self._iterators.find(depth=0)
@@ -527,6 +532,7 @@ class ScriptTraining:
             ending=self.ending,
             settings=self._settings,
             exit=self.last_exit.exit,
+            planned_dirs=self._planned_dirs.export(),
         )
 
     def _place(self, records_moment: bool = False) -> Place:

@@ -129,3 +129,27 @@ def test_logs_that_are_held_open_in_a_directory_with_a_new_name_have_each_row_on
     (first,) = (each for each in (scenario.disk / "out").iterdir() if not each.is_symlink())
     for name in ("buffered.txt", "appended.txt"):
         assert (first / name).read_text().split() == [*map(str, range(1, 13))], name
+
+
+def test_a_directory_with_a_new_name_that_only_training_creates_gets_all_files(tmp_path: Path) -> None:
+    before = 'saves, log = Path(f"out/{time.time_ns()}/saves"), f"logs/{time.time_ns()}/log.txt"'
+    body = """
+        (saves / str(step)).mkdir(parents=True)
+        (saves / str(step) / "step.txt").write_text(str(step))
+        os.makedirs(os.path.dirname(log), exist_ok=True)
+        append(log, step)
+        total = saves / "total.txt"
+        total.write_text(str(step + (int(total.read_text()) if step > 1 else 0)))
+    """
+    scenario = Scenario(tmp_path, loop(before, body), has_store=True)
+    scenario.kill_at(6)
+    scenario.interrupt_at(7, stored_step=4)
+    scenario.disk = scenario.new_disk()
+    scenario.kill_at(10)
+    scenario.finish()
+    files = scenario.download()
+    directories = {tuple(name.split("/")[:2]) for name in files}
+    assert len(files) == 14 and len(directories) == 2, files
+    assert {path.read_text() for path in scenario.disk.glob("out/*/saves/total.txt")} == {"78"}
+    (log,) = {path.resolve() for path in scenario.disk.glob("logs/*/log.txt")}
+    assert log.read_text().split() == [*map(str, range(1, 13))]

@@ -54,7 +54,8 @@ class RunFiles:
             return {namer.name_of(path) for path in paths if not namer.is_excluded(path)}
 
         others_files, others_dirs = _paths_of_other_runs(journal, history)
-        shared = names(history.shared | others_files | (history.logs - history.owned))
+        # The program may append to its own log through a link, and so under another path.
+        shared = names(history.shared | others_files) | (names(history.logs) - names(history.owned))
         shared |= {namer.name_of(path) for path in journal.excluded if os.path.lexists(path)}
         candidates = history.owned - history.written_in_training - history.results  # the rest needs no look at the disk
         prepared = {path for path in candidates if is_prepared(path, history, version_of(path))}

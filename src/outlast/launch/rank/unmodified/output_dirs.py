@@ -20,7 +20,7 @@ import xxhash
 from outlast.config.context.launch_context import launch_context, training_suffix
 from outlast.launch.outputs.journal import note
 from outlast.launch.outputs.names import RESTARTS
-from outlast.launch.outputs.records import Write
+from outlast.launch.outputs.records import Directory, Write
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.programs.effects.open_files import hand_over
 from outlast.programs.records.script_start import first_value
@@ -86,11 +86,15 @@ class OutputDirs:
         stored = first_on_any_host(self._records, key, names)
         first = {call: path.replace(_CWD, str(self._cwd), 1) for call, path in stored.items()}
         for mine, shared in sorted((Path(own[call]), Path(first[call])) for call in own.keys() & first.keys()):
-            if mine.resolve() != shared.resolve() and self._may_rename(mine, shared):
-                self._link(mine, shared)
-                sys.audit("outlast.output_dir", shared)
+            self.link_to_first(mine, shared)
         if RESTARTS in Path.cwd().parts:
             os.chdir(Path(*takewhile(RESTARTS.__ne__, Path.cwd().parts)))
+
+    def link_to_first(self, mine: Path, first: Path) -> None:
+        """Make a directory lead to an earlier process's, if their paths differ only in what the run creates."""
+        if mine.resolve() != first.resolve() and self._may_rename(mine, first):
+            self._link(mine, first)
+            sys.audit("outlast.output_dir", first)
 
     def _key(self, cwd: str, attributes: list[str], arguments: list[str] | None = None) -> str:
         """Return the name of this command's record. Other arguments or an edit may choose a directory on purpose."""
@@ -204,6 +208,7 @@ def _replace_with_link(new: Path, old: Path) -> None:
             new.symlink_to(os.path.relpath(old.resolve(), new.parent.resolve()))
             # A checkpoint may have a path through this link in a variable, so a new host needs the link too.
             note(Write(str(new.absolute()), in_training=False, replaces=True, is_owned=True))
+            note(Directory(str(new.absolute()), "new", is_created=True))  # what lies below is the run's
             logger.info(f"outlast: {new} is now a link to {old}, with which the run began")
         for source in sorted(moved.rglob("*")):
             with suppress(FileExistsError, NotADirectoryError):

@@ -102,6 +102,7 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     own_loops = OwnLoops(plan.loops or LoopPlan(), run_dir, is_forced=bool(options.find_loops))
     if plan.loops and output_dirs:  # first, so that its hook precedes that of `supervise_training`
         own_loops.install(before_training=output_dirs.share_created)
+        launch_context.link_output_dir = output_dirs.link_to_first
     if not (plan.loops and options.find_loops):
         TrainerHooks(config, arguments, announces, before_training, own_loops.on_other_training).install()
     if launch_context.config.fault_tolerance.enable:  # not in a replay
