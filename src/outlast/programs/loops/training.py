@@ -125,6 +125,7 @@ class ScriptTraining:
         program.roots["returned"] = self.returned
         program.roots["iterators"] = self._iterators.recipes
         program.is_saved_elsewhere = self._restores_iterator
+        program.is_in_pass = loaders.is_in_pass
 
     @property
     def step(self) -> int:

@@ -3,8 +3,9 @@
 from pathlib import Path
 
 import pytest
-from own_loops.forks import Script
+from own_loops.forks import KILLED, Script
 
+from outlast.errors import EXIT_REFUSED
 from tests.system.programs.loops.test_data_sources import GENERATORS, finish_after_faults
 from tests.system.programs.loops.test_resume import SETUP
 
@@ -103,3 +104,16 @@ noise = Noise()
 )
 def test_a_loader_that_the_first_step_creates_continues(tmp_path: Path, loader: str) -> None:
     check_source(tmp_path, LAZY_LOADER.replace("LOADER", loader), "x + noise()", "for x in loader")
+
+
+def test_such_a_loader_that_cannot_be_stored_is_lost_only_if_a_pass_spans_steps(tmp_path: Path) -> None:
+    before = LAZY_LOADER.replace("LOADER", "DataLoader([*torch.eye(4).repeat(5, 1)], 4, True, collate_fn=torch.stack)")
+    text = f"{SETUP}{before}\nfor step in range(12):\n    update(noise())\nfinish(model)"
+    outcome = Script(tmp_path, text).run(3)
+    assert outcome.code == EXIT_REFUSED and "can't be stored: noise.loader" in outcome.output, outcome.output
+
+    (harmless := tmp_path / "harmless").mkdir()
+    text = text.replace("    self.batches = iter(self.loader)", "self.batches = iter(self.loader)", 1)  # at each call
+    script = Script(harmless, text)
+    assert script.run(3, fault_after=5).code == KILLED
+    assert script.run(3).result == script.expected

@@ -123,3 +123,30 @@ def test_a_module_that_replaces_its_stand_in_is_no_loss(tmp_path: Path) -> None:
     script = Script(tmp_path, f"{SETUP}{loop}    stepped()\nfinish(model)")
     outcomes = [script.run(3, fault_after=5), script.run(3)]
     assert outcomes[-1].result == script.expected and all("warning" not in each.output for each in outcomes), outcomes
+
+
+VIEWS = """
+class Columns(Noisy):
+    def __init__(self):
+        super().__init__(24)
+        self.views, self.viewed = {}, None
+    def __getitem__(self, i):
+        if self.viewed is not self.rows:
+            self.views, self.viewed = {}, self.rows
+        if i % 12 not in self.views:
+            self.views[i % 12] = Native(i % 12)
+        return self.rows[i] * self.views[i % 12].n
+
+loader = DataLoader(Columns(), 4, shuffle=True)
+for epoch in range(3):
+    for x in loader:
+        update(x)
+        stepped()
+finish(model)
+"""
+
+
+def test_a_datasets_cache_of_native_objects_is_no_loss(tmp_path: Path) -> None:
+    script = Script(tmp_path, SETUP + NATIVE + VIEWS)
+    outcomes = [script.run(2, fault_after=3), script.run(2, fault_after=5), script.run(2)]
+    assert outcomes[-1].result == script.expected and all("warning" not in each.output for each in outcomes), outcomes

@@ -139,6 +139,11 @@ class LoaderPositions:
         frame = getattr(value, "gi_frame", None) if isinstance(value, Iterator) else None
         return isinstance(value, ObservedIterator) or (frame is not None and MARKER in frame.f_locals)
 
+    def is_in_pass(self, value: Any) -> bool:
+        """Return whether a value is a loader with an open pass, from which a loop's body reads in several steps."""
+        source = self._sources.get(value) if issubclass(type(value), DataLoader) else None
+        return source is not None and any(each.spans_steps and not each.has_ended for each in source.open_passes())
+
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Return the positions."""
         sources = self._keyed_sources()

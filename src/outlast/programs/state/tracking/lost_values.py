@@ -165,7 +165,8 @@ class LostValues:
         if slot.remade_at_depth is not None and record.problem != ITERATOR:  # a resume then restores its storable parts
             return record._replace(is_optional=record.is_optional or change.is_new_variable)
         is_edited = slot.digest != record.digest()
-        if is_edited or not (record.is_optional or _may_come_back(slot, change, record, is_first_step)):
+        has_position = self._program.is_in_pass(change.value)
+        if is_edited or has_position or not (record.is_optional or _may_come_back(slot, change, record, is_first_step)):
             self.problems[record.name] = record.problem
         elif change.is_new_variable:  # Python raises an exception if the script reads it before it is made
             return record._replace(is_optional=True)

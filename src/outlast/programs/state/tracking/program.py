@@ -23,7 +23,7 @@ from outlast.programs.state.tensor_inventory import buffers, submodules
 from outlast.programs.state.tracking.dead_variables import dead_variables, is_dead_variable
 from outlast.programs.state.tracking.derived_tensors import DerivedTensors
 from outlast.programs.state.tracking.frames import Frames, user_frames
-from outlast.programs.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
+from outlast.programs.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource, kind_of_class
 from outlast.programs.state.tracking.ownership import ClockReadings, is_listed, prefixes
 from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record, RecordReader, RecordWriter, secret_members
 from outlast.programs.state.tracking.snapshot import COMPLETE, Change, Entry, Limits, Snapshot, array_hash, is_readable
@@ -46,6 +46,7 @@ class TrackedProgram:
         untracked: The names that the user has excluded.
         ignored: The names that were seen to belong to the process, with the reason if it is worth logging.
         is_saved_elsewhere: Returns whether a front end restores the position of an iterator itself.
+        is_in_pass: Returns whether a value is a loader whose open pass the steps read, so that a new one won't do.
         per_group: The names that microbatches change, and that so differ between groups.
         lacking_secrets: The names that were restored without a secret that they had held.
         undecoded: See `RecordReader.undecoded`, as of the last call of `apply`.
@@ -82,6 +83,7 @@ class TrackedProgram:
         self.roots |= {name: mirror for name, (_, mirror) in self.optimizer_states.items()}
         self.untracked: Collection[str] = ()
         self.is_saved_elsewhere: Callable[[Any], bool] = lambda _: False
+        self.is_in_pass: Callable[[Any], bool] = lambda _: False
         self.per_group = set[str]()
         self.ignored = dict[str, str]()
         self.main_names: Callable[[], Collection[str]] = tuple
@@ -315,7 +317,13 @@ class TrackedProgram:
     def _write(self, changes: Sequence[Change], saved: Mapping[str, Any], at: Snapshot | None) -> list[Record]:
         writer = RecordWriter(self.initial, saved, self.clocks, at, self._verified)
         pairs = zip(changes, writer.write_all(changes), strict=True)
-        return [_left_to_process(r) if self._is_made_on_demand(c, r) else r for c, r in pairs]
+        return [self._without_caches(change, record) for change, record in pairs]
+
+    def _without_caches(self, change: Change, record: Record) -> Record:
+        """Return a record that leaves to the next process what that makes on demand."""
+        if _is_datasets_cache(change, record):
+            return Record.unstored(change, record.problem)._replace(is_optional=True)
+        return _left_to_process(record) if self._is_made_on_demand(change, record) else record
 
     def _is_made_on_demand(self, change: Change, record: Record) -> bool:
         """Return whether a new process makes a value if it needs one: a library's cache or helper, or a derived one."""
@@ -373,6 +381,17 @@ class TrackedProgram:
 def _left_to_process(record: Record) -> Record:
     """Return the record of a value that a process makes on demand, which it wouldn't if it found a placeholder."""
     return record._replace(is_optional=True, text="" if record.problem == SECRET else record.text)
+
+
+def _is_datasets_cache(change: Change, record: Record) -> bool:
+    """Return whether a dataset has filled or replaced an empty dictionary with what can't be stored, such as views."""
+    if record.problem in ("", ITERATOR, SECRET) or not change.dataset:
+        return False
+    initial = change.entry.contents if change.key is MISSING else change.old
+    if type(initial) is not dict or initial or type(change.value) is not dict:
+        return False
+    # A number or a list beside those objects would be state, such as a position in an open file.
+    return all(kind_of_class(type(each)) in (None, Kind.OBJECT, Kind.RESOURCE) for each in change.value.values())
 
 
 def _is_import(change: Change) -> bool:
