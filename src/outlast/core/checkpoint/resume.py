@@ -67,8 +67,8 @@ class ResumeRequest:
         Log a notice if the checkpoint comes from an older version of outlast whose results may differ.
         """
         changed = self._check(metadata, where)
-        # What the checkpoint's own launch had declared may differ each time. As a change, it would suspend each check.
-        declared = metadata.get(JOB, {}).get("allow_change", ())
+        # What the run's first launch has declared may differ each time. As a change, it would suspend each check.
+        declared = metadata.get(JOB, {}).get("declared", ())
         changed = {
             key: values for key, values in changed.items() if not (is_job_entry(key) and is_allowed(key, declared))
         }

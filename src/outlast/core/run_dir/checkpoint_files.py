@@ -390,7 +390,7 @@ def check_changes(
             elif is_other_job:
                 purpose = "to continue that run with the change"
             if is_other_job:
-                purpose += " (if this differs at every launch, keep the flag in the command)"
+                purpose += " (if this differs at every launch, pass the flag from a run's first launch on)"
             remedy += f"; {purpose}{_risk_of(out, has_other_weights_and_steps)}: {change}"
         if {*rejected} <= {*HARDWARE_ENTRIES}:
             remedy += f"; on another type of GPU or CPU: outlast launch --{MIXED_HARDWARE}"

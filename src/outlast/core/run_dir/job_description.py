@@ -58,14 +58,18 @@ class Job:
     has_arguments: bool = False
 
     def to_json(self, earlier: Mapping[str, Any] | None, allow_change: Collection[str]) -> dict[str, Any]:
-        """Return the description for this process's checkpoints, given that of the checkpoint which it has loaded."""
+        """Return the description for this process's checkpoints, given that of the checkpoint which it has loaded.
+
+        It has what this launch allows, and what the run's first launch has "declared" to differ each time.
+        """
         earlier = earlier or {"salt": secrets.token_hex(16), "entries": {}, "has_arguments": False}
         salt = earlier["salt"]
         # A start may skip a file, as when it finds the cache that an earlier start has built from it.
         entries = {key: entry for key, entry in earlier["entries"].items() if not self._is_complete_for(key)}
         entries |= {key: _stored_entry(entry, salt) for key, entry in self.entries.items()}
         has_arguments = self.has_arguments or earlier["has_arguments"]
-        return {"salt": salt, "entries": entries, "has_arguments": has_arguments, "allow_change": [*allow_change]}
+        permissions = {"allow_change": [*allow_change], "declared": earlier.get("declared", [*allow_change])}
+        return {"salt": salt, "entries": entries, "has_arguments": has_arguments, **permissions}
 
     def differences(self, metadata: Mapping[str, Any]) -> Changes:
         """Return the entries in which this job differs from that of a checkpoint, if that describes one."""

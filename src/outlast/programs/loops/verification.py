@@ -215,18 +215,15 @@ class StepVerifier:
         if self.has_recorded_results:
             return
         self._verify_last_batches(advice, restore_values)
-        if self._check.is_bitwise:
+        if self._check.is_bitwise and engine.step < engine.total_steps:  # nothing has followed a finished run's last
             self._unreported = partial(self._report_unverified, f"the loss of step {engine.step + 1} wasn't recorded")
 
     def on_other_batches(self, reason: str) -> None:
         """Note that the epoch's data begins again, so that no record applies to the resume."""
 
-        def report() -> None:
-            self._engine.log(f"notice: {reason}, so the newest weights continue from the start of the epoch's data")
-            self._report("inexact", reason)
-
         self._check = ResumeCheck("", self._engine.step, [], [])
-        self._unreported = report
+        notice = f"notice: {reason}, so the newest weights continue from the start of the epoch's data"
+        self._unreported = partial(self._engine.log, notice)
 
     def report_start(self) -> None:
         """Say why no step of the resume will be compared, if that is so."""
@@ -437,6 +434,8 @@ class StepVerifier:
             return
         check.is_bitwise = False
         engine = self._engine
+        if text and engine.checkpoints.loader.changes:  # the user has asked for another result, so no fault is to blame
+            return
         reason = f"in step {engine.step + 1} after a resume, {text or 'the results differ within rounding'}"
         self._on_other_bits(reason, is_rounding=not text)
         engine.log(f"notice: {reason}, so the run continues, but not bitwise as without faults")

@@ -25,6 +25,18 @@ def main():
 main()
 """
 PROGRAMS = {
+    "objects whose parts have weak references to them": {
+        "setup": """
+    import weakref
+    class Node:
+        def __init__(self, parent=None):
+            self.value = random.random()
+            self.parent, self.child = (weakref.ref(parent), None) if parent else (None, Node(self))
+    nodes = []""",
+        "loss": """
+            nodes.append(Node())
+            loss = loss * sum(node.child.parent().value for node in nodes)""",
+    },
     "a cache whose keys have the addresses of arrays": {
         "setup": """
     rows = [np.ones(4) for _ in range(os.getpid() % 1000 + 2)][-2:]  # each process has other addresses

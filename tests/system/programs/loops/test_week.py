@@ -108,11 +108,15 @@ def test_each_stage_of_a_week_has_the_weights_of_plain_pytorch(tmp_path: Path) -
 
     arguments = "--lr 0.005 --epochs 5 --batch 4"
     code, out = launch("half the batch", arguments, allowed="batch")
+    assert "not bitwise" not in out, out
     assert code == EXIT_OK and "warning" not in out and printed_weights(out) == plain.train(4, 4), out
 
     code, out = launch("sweep", f"{arguments} --noise 0.1")
     assert code == EXIT_REFUSED and "--noise = (not set), this run has 0.1" in out, out
     code, out = launch("sweep with the flag", f"{arguments} --noise 0.1", allowed="noise")
+    assert code == EXIT_REFUSED and "no further step is made" in out, out
+
+    code, out = launch("the last command, edited", arguments.replace("4", "2"), allowed="batch")
     assert code == EXIT_REFUSED and "no further step is made" in out, out
 
     assert outlast("download", str(store), "result", cwd=tmp_path).returncode == EXIT_OK

@@ -327,8 +327,8 @@ def _decode_view(reader: Reader, _: Place, base: Any, *layout: Any) -> Any:
     return make_view(reader.decode(base), *layout)
 
 
-def encode_weakref(writer: Writer, reference: "weakref.ref[Tensor]") -> list[Any]:
-    """Encode a weak reference to a tensor, as an RNN has to its weights."""
+def encode_weakref(writer: Writer, reference: "weakref.ref[Any]") -> list[Any]:
+    """Encode a weak reference, as an RNN has to its weights, or as a part of an object has to that object."""
     return ["weakref", writer.encode(reference())]
 
 

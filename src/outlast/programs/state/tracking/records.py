@@ -380,7 +380,7 @@ class RecordWriter(_References, Encoder):
         cls = type(value)
         if kind is Kind.ARRAY:
             return self._array(value)
-        if cls is weakref.ref and isinstance(value(), Tensor):
+        if cls is weakref.ref and (isinstance(value(), Tensor) or id(value()) in self._seen):
             return record_types.encode_weakref(self, value)
         if issubclass(cls, np.dtype):
             return record_types.encode_dtype(value)
