@@ -47,7 +47,7 @@ def copy_batch(batch: Any) -> Any:
 def hash_batch(batch: Any) -> int:
     """Return a 63-bit hash of a batch's values that is the same in every process."""
     h = xxhash.xxh3_64()
-    for leaf in _leaves(batch, set()):
+    for leaf in _plain_leaves(batch):
         if isinstance(leaf, Tensor):
             h.update(f"{leaf.dtype}".encode())
             for part in leaf.unbind() if leaf.is_nested else [leaf]:
@@ -62,12 +62,12 @@ def hash_batch(batch: Any) -> int:
 
 def hash_without_rounding(batch: Any) -> str:
     """Return a hash of a batch that is the same on another host, which may round otherwise and have other paths."""
-    return f"{hash_batch([*map(_without_rounding, _leaves(batch, set()))]):x}"
+    return f"{hash_batch([*map(_without_rounding, _plain_leaves(batch))]):x}"
 
 
 def hash_on_host(batch: Any) -> str:
     """Like `hash_without_rounding`, but omit the tensors on a GPU, for which the host would have to wait."""
-    leaves = (leaf for leaf in _leaves(batch, set()) if not isinstance(leaf, Tensor) or leaf.is_cpu)
+    leaves = (leaf for leaf in _plain_leaves(batch) if not isinstance(leaf, Tensor) or leaf.is_cpu)
     return f"{hash_batch([*map(_without_rounding, leaves)]):x}"
 
 
@@ -104,6 +104,15 @@ def _tensor_bytes(t: Tensor) -> memoryview:
         t = t.to_sparse_coo().coalesce().values()
     is_plain = t.is_cpu and not (t.requires_grad or t.is_conj() or t.is_neg())  # which saves four operator calls
     return tensor_bytes(t if is_plain else t.detach().cpu().resolve_conj().resolve_neg())
+
+
+def _plain_leaves(batch: Any) -> Iterator[Any]:
+    """Yield a batch's leaves, with ordinary tensors in place of subclasses, whose methods may refuse to be sliced."""
+    for leaf in _leaves(batch, set()):
+        if type(leaf) is not Tensor and isinstance(leaf, Tensor):
+            with torch._C.DisableTorchFunctionSubclass():
+                leaf = leaf.detach()
+        yield leaf
 
 
 def _leaves(value: Any, parents: set[int]) -> Iterator[Any]:
