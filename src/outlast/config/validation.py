@@ -161,6 +161,8 @@ def _check_synchronous(f: FaultToleranceSettings, o: OuterOptimizer) -> None:
     """Reject the settings that synchronous training would ignore."""
     for name, section in (("fault_tolerance", f), ("outer_optimizer", o)):
         for field, value in changed_fields(section):
+            if field.name == "fragment_update_alpha" and value == 0:  # what its default means here; runs store that
+                continue
             if field.metadata.get("semi_sync"):
                 raise ConfigError(f"{name}.{field.name} = {value!r} needs fault_tolerance.semi_sync_method")
     if f.codec not in ("", "fp32", "bf16", "int8"):

@@ -213,7 +213,16 @@ def test_an_accelerator_that_accumulates_trains_as_plain_pytorch(tmp_path: Path,
 
     accelerator = Accelerator(gradient_accumulation_steps=4, cpu=True)
     model, optimizer, scheduler = accelerator.prepare(*program())
-    with outlast.run(str(tmp_path), model, optimizer, scheduler, steps=3, microbatches=3) as run:
+    objects = (model, optimizer, scheduler)
+    with (
+        pytest.raises(SystemExit) as rejection,
+        outlast.run(str(tmp_path / "other"), *objects, steps=3, microbatches=3),
+    ):
+        pass
+    assert rejection.value.code == EXIT_REFUSED
+    assert "gradient_accumulation_steps=4, but the optimizer steps after microbatches=3" in capfd.readouterr().err
+
+    with outlast.run(str(tmp_path / "run"), *objects, steps=3, microbatches=3, allow_change=["parity"]) as run:
         for step in run:
             for unit in step:
                 with accelerator.accumulate(model):
