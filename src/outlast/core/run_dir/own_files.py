@@ -132,7 +132,8 @@ _IN_PASSING = re.compile(rf"(?:.*/)?\..*|{_TRAINING}(?:{_STEP}.*|(?:{_ARCHIVE}|s
 """The hidden names under which outlast stages files in a run directory, and the directories that are wholly its own."""
 _DIRECTORIES = {
     *("after_training", "checkpoints", "data-positions", "events", "hangs", "hash_seed", "logs", "machines"),
-    *("main_process", "other_sites", "preparation", "restarts", "start", "torchtitan", "trainer", "trainings", "users"),
+    *("main_process", "other_sites", "preparation", "programs", "restarts", "start", "torchtitan", "trainer"),
+    *("trainings", "users"),
 }
 
 

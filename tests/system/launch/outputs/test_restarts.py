@@ -46,6 +46,17 @@ def test_a_replaced_model_is_rejected_with_nothing_touched(tmp_path: Path) -> No
     assert scenario.finish() == scenario.run_plainly()
 
 
+def test_the_directory_of_a_temporary_file_stays_the_users(tmp_path: Path) -> None:
+    (shared := tmp_path / "shared").mkdir()
+    before = f"import tempfile; tempfile.NamedTemporaryFile(dir={str(shared)!r}).close()"
+    scenario = Scenario(tmp_path, loop(before, LOG_AND_MODEL))
+    scenario.interrupt_at(7)
+    scenario.let_time_pass()
+    (shared / "notes.txt").write_text("the user's")
+    scenario.finish()
+    assert [path.name for path in shared.iterdir()] == ["notes.txt"] and "somebody else" not in scenario.output
+
+
 def test_a_launcher_that_is_killed_while_the_files_are_aside_loses_none(tmp_path: Path) -> None:
     before = "torch.save(model.state_dict(), 'best.pt'); open('log.txt', 'w').close()"
     scenario = Scenario(tmp_path, loop(before, LOG_AND_MODEL.replace("(2, 6)", "(2,)")))

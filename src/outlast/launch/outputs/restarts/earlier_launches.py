@@ -4,6 +4,7 @@ A run may have been on this disk under another journal, as when a container gets
 moved, and anybody may have written at its paths since.
 """
 
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -118,7 +119,7 @@ def disown_replaced(
         path = path_of(journal, name)
         with suppress(OSError):
             status = path.lstat()
-            if path.is_symlink() or any(start <= status.st_ctime_ns <= end for start, end in periods):
+            if not stat.S_ISREG(status.st_mode) or any(start <= status.st_ctime_ns <= end for start, end in periods):
                 return False
             # Mounting a volume can change the first time of a file that is unchanged. A copy may keep the second.
             is_newer = status.st_mtime_ns > min(periods)[0] and not any(

@@ -156,6 +156,8 @@ def _install_hooks(journal: Journal) -> None:
     def on_operation(event: str, path: str, args: tuple[Any, ...]) -> None:
         if _temporary.is_unlisted(path) or _belongs_to_system(journal, path):
             return
+        if event == "open" and Path(path).is_dir():  # `tempfile` opens a file under the name of its directory
+            return
         if cache := _temporary.root_of(path) or _cache_of(journal, path):
             if launch_context.has_begun and event in ("open", "os.rename"):
                 note(Directory(cache, "cache"))
@@ -312,7 +314,7 @@ def _note_save(file: Any, kind: WriteKind = "file") -> None:
     with own_writes():
         path = _target(launch_context.locate_save(_absolute(file)))
     is_diverted = launch_context.is_diverted(path)
-    if not journal or is_diverted or _belongs_to_system(journal, path):
+    if not journal or is_diverted or _belongs_to_system(journal, path) or Path(path).is_dir():
         return
     with own_writes():
         if cache := _temporary.root_of(path) or _cache_of(journal, path):
