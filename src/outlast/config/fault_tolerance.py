@@ -53,7 +53,8 @@ class FaultToleranceSettings:
     """
     microbatch_timeout_ms: int | None = None
     """How long a microbatch may run before its group is killed as hung and restarted; each such kill doubles the limit.
-    Default: 1800 times `detection`, or as little as 20 times once another group has taken over the work."""
+    Default: 1800 times `detection`, or as little as 20 times once another group has taken over the work. For a
+    script with its own loops: the least time without progress after which it is killed, by default 10 minutes."""
     lighthouse: str = ""
     """Lighthouse URL: http://host:port, or https:// for TLS. Default: TORCHFT_LIGHTHOUSE, else http://localhost:29510."""
     host: str = "127.0.0.1"

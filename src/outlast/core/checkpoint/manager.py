@@ -303,7 +303,7 @@ class CheckpointManager:
             state, metadata = get_state()
             metadata = {**self.suspects.carried_metadata(step), **metadata}
             metadata |= self.completeness.on_capture(step, metadata, is_finished=step >= self._config().total_steps)
-            if is_interim:
+            if is_interim or incomplete.NON_FINITE in metadata:  # which then displaces no checkpoint by step
                 metadata[checkpoint_files.INTERIM] = True
             if self.loader.rollbacks:
                 metadata["barred"] = {**self.loader.rollbacks, **metadata.get("barred", {})}
@@ -334,6 +334,12 @@ class CheckpointManager:
         if self.settings.enable and self.await_write(lambda: False) and step != self.saved_step:
             self.start_write(step, get_state, is_interim=True)
 
+    def request_now(self, step: int) -> None:
+        """Make `maybe_save` start an interim checkpoint at this very step, if the run has such checkpoints."""
+        if self.interim.interval_s:
+            self.await_write(lambda: False)
+            self.interim.request(step)
+
     def await_write(self, is_out_of_time: Callable[[], bool]) -> bool:
         """Wait for the running write, if any. Return False if a rank's time is up first, or its write has stalled."""
         if write := self.writer.running:
@@ -343,6 +349,14 @@ class CheckpointManager:
                 time.sleep(0.01)
             self._finish_write()
         return True
+
+    def await_stored(self, timeout_s: float) -> None:
+        """Wait until the last checkpoint is written and uploaded, before this rank fails. It uses no collective."""
+        deadline = time.monotonic() + timeout_s
+        if self.writer.running and self.writer.running.is_alive():
+            self.writer.running.join(timeout_s)
+        while self.store and self.store.poll() and not self.store.error and time.monotonic() < deadline:
+            time.sleep(0.01)
 
     def _on_written(self, write: WriterThread) -> None:
         """Log a complete checkpoint and wake the uploader. The thread that has written it calls this."""

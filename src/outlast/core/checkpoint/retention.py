@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from outlast.core.run_dir import checkpoint_files
-from outlast.core.run_dir.incomplete import newest_complete_step
+from outlast.core.run_dir.incomplete import newest_complete_step, newest_finite_step
 from outlast.core.run_dir.run_identity import Metadata
 from outlast.utils.files.atomic_fs import sweep
 
@@ -20,6 +20,7 @@ def superseded(
     retained: Iterable[Sequence[int]] = (),
     interim: Collection[int] = (),
     complete: int | None = None,
+    finite: int | None = None,
 ) -> list[int]:
     """Return the steps of the checkpoints to delete after a new one was written.
 
@@ -35,11 +36,12 @@ def superseded(
         retained: Also keep the newest checkpoint within each of these `(first, last)` ranges, for the same reason.
         interim: The steps of the checkpoints that are marked as `INTERIM`. `keep` and `every` don't apply to them.
         complete: Also keep this step, whose checkpoint is the newest that lacks no value.
+        finite: Also keep this step, whose checkpoint is the newest of those with finite weights.
     """
     past = sorted((s for s in steps if s <= newest), reverse=True)
     verified = [s for s in past if s in verified_steps]
     by_step = [s for s in verified if s not in interim]
-    kept = {newest, best, complete, *by_step[:keep]}
+    kept = {newest, best, complete, finite, *by_step[:keep]}
     for first, last in retained if trusted is None else [(0, trusted), *retained]:
         kept.add(next((s for s in verified if first <= s <= last), None))
     if every:
@@ -71,7 +73,8 @@ def prune(
     metadata = {step: checkpoint_files.read_metadata(run_dir, step) or {} for step in verified if step <= newest}
     interim = [step for step, each in metadata.items() if each.get(checkpoint_files.INTERIM)]
     complete = newest_complete_step(metadata)
-    for step in superseded(steps, verified, newest, keep, every, best, trusted, retained, interim, complete):
+    finite = newest_finite_step(metadata)
+    for step in superseded(steps, verified, newest, keep, every, best, trusted, retained, interim, complete, finite):
         if step not in in_use:
             checkpoint_files.remove_checkpoint(run_dir, step)
     sweep(checkpoint_files.checkpoints_dir(run_dir))

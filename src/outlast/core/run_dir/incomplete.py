@@ -15,6 +15,9 @@ REMEDY = "lost_remedy"
 STEP_S = "step_s"
 """The metadata key of the seconds that a step has taken before an incomplete checkpoint. A run's last checkpoint
 lacks it, so that a finished run isn't trained again."""
+NON_FINITE = "last_finite_step"
+"""The metadata key that marks a checkpoint whose weights aren't finite. A resume doesn't skip it, but the newest one
+without that mark is kept too. Its value is that one's step, or 0."""
 LOST_VALUES = "lost_values"
 """The entry of `checkpoint.allow_change` with which the values that can't be stored start afresh at each resume."""
 MAX_REPEATED_S = 30 * 60.0
@@ -24,6 +27,11 @@ MAX_REPEATED_S = 30 * 60.0
 def newest_complete_step(checkpoints: Mapping[int, Metadata]) -> int | None:
     """Return the step of the newest complete checkpoint, given the metadata of all by step."""
     return max((step for step, metadata in checkpoints.items() if not metadata.get(LOST)), default=None)
+
+
+def newest_finite_step(checkpoints: Mapping[int, Metadata]) -> int | None:
+    """Return the step of the newest complete checkpoint whose weights are finite."""
+    return newest_complete_step({step: each for step, each in checkpoints.items() if NON_FINITE not in each})
 
 
 def resume_step(checkpoints: Mapping[int, Metadata], allow_change: Collection[str] = ()) -> int:

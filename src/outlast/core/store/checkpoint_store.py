@@ -46,6 +46,7 @@ _SUMMARY_KEYS = (
     checkpoint_files.INTERIM,
     incomplete.LOST,
     incomplete.STEP_S,
+    incomplete.NON_FINITE,
 )
 """The checkpoint metadata that is needed to identify a stored checkpoint's run, and to decide whether to keep it."""
 

@@ -110,6 +110,8 @@ class Progress:
         """Current step of each incarnation."""
         self.last_commits: dict[str, CommitId] = {}
         """The same, with the round if the incarnation has committed that itself."""
+        self.programs: dict[str, str | None] = {}
+        """The id of each incarnation's `ProgramRecord`, which an edit changes."""
         self._quorum: Collection[str] = ()
         """The names in the latest quorum."""
         self._hosts: dict[int | None, str] = {}
@@ -236,6 +238,7 @@ class Progress:
         group, incarnation = self._record_position(event)
         self.incarnations[group] = incarnation
         self._hosts[group] = event.get("host", "")
+        self.programs[incarnation] = event.get("program")
         self.step = max(self.step, event["step"])
         if event["step"] > 0:
             self.holders[group] = incarnation
@@ -500,11 +503,18 @@ class Screen:
         if self._live:
             if line != self._shown:
                 self._shown = line
+                self._live.start()  # again, after `hide_status`
                 self._live.update(Text(line, overflow="ellipsis", no_wrap=True), refresh=True)
         elif mark != self._shown and self._is_line_due(progress.condition(), now):
             self._shown = mark  # print only when something has changed
             self._printed_at = now
             self.print_line(line)
+
+    def hide_status(self) -> None:
+        """Remove the live status line until the next call of `show`, because a debugger has the terminal."""
+        if self._live:
+            self._shown = ""
+            self._live.stop()
 
     def _is_line_due(self, condition: str, now: float) -> bool:
         if condition != self._condition:

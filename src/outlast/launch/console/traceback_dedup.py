@@ -1,6 +1,7 @@
 """Deduplicates tracebacks, so that an error raised by many processes is printed in full only once."""
 
 from dataclasses import dataclass
+from itertools import pairwise
 
 FIRST_LINE = "Traceback (most recent call last):"
 
@@ -13,11 +14,13 @@ class ExceptionInfo:
         kind: The exception's type.
         frames: The `File ...` lines of its traceback.
         text: Its last line, which may differ between processes, for example by naming a sample.
+        statement: The source of its innermost frame, or "" if the traceback doesn't show that.
     """
 
     kind: str
     frames: tuple[str, ...]
     text: str
+    statement: str = ""
 
     def has_same_cause(self, other: "ExceptionInfo | None") -> bool:
         """Return whether `other` has the same type and traceback."""
@@ -58,7 +61,9 @@ class TracebackDeduplicator:
 
     def _finish_traceback(self, text: str) -> list[str]:
         lines, self._lines = self._lines, []
-        self.last = ExceptionInfo(text.partition(":")[0], _parse_frames(lines), text)
+        frames = _parse_frames(lines)
+        statement = dict(pairwise(lines[:-1])).get(frames[-1], "") if frames else ""
+        self.last = ExceptionInfo(text.partition(":")[0], frames, text, statement.strip())
         if any(map(self.last.has_same_cause, self._shown)):
             return [f"{text}  (same traceback as above)"]
         self._shown.append(self.last)

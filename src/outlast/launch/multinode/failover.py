@@ -10,7 +10,7 @@ from pathlib import Path
 
 from outlast.config import host_and_port
 from outlast.config.timeouts import Timeouts
-from outlast.errors import StoppedError, StorageError
+from outlast.errors import StoppedError
 from outlast.launch.command_line.bucket import share_settings
 from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.helpers.lighthouse import LighthouseAddress
@@ -35,8 +35,8 @@ from outlast.utils.background import run_cancellable
 from outlast.utils.host.sockets import LOOPBACK, address_towards
 from outlast.utils.messages.log import logger
 
-FIND_TIMEOUT_S = 60.0
-"""Maximum wait for a lighthouse when a launcher starts."""
+REMINDER_S = 60.0
+"""When a starting launcher first says that it still has no lighthouse. That interval then doubles."""
 
 
 def discover_peers(
@@ -107,25 +107,28 @@ class LighthouseFailover:
     def start(self, on_change: Callable[[str], None], stopping: Callable[[], bool]) -> None:
         """Wait until a lighthouse is found or this launcher is elected to run it.
 
+        The wait ends at the latest with the run, because a launcher that exits leaves its lighthouse to any other.
+
         Args:
             on_change: Called with warnings. A move needs no action, so it goes into the lighthouse's own log.
             stopping: Returns whether this launcher was asked to stop.
 
         Raises:
             StoppedError: The launcher was asked to stop while waiting.
-            StorageError: No lighthouse was found in time.
             UnavailableError: The lighthouse's host can't reach this one.
         """
         discovery = self._discovery
-        deadline = time.monotonic() + FIND_TIMEOUT_S
+        began_at = time.monotonic()
+        reminder_s = REMINDER_S
         discovery.watch(on_change, self._monitor.log)
         self._paths.start()
         while not discovery.lighthouse:
             if stopping():
                 raise StoppedError("stopped as asked, while another launcher was starting the lighthouse")
-            if time.monotonic() > deadline:
+            if time.monotonic() > began_at + reminder_s:
                 reason = discovery.warning or "the launchers that were elected to start one haven't published it"
-                raise StorageError(f"no lighthouse after {FIND_TIMEOUT_S:g} s: {reason}")
+                on_change(f"warning: no lighthouse after {reminder_s:g} s, so this host keeps trying: {reason}")
+                reminder_s *= 2
             time.sleep(0.01)
         discovery.probe_listener.close()
         if not discovery.serving:

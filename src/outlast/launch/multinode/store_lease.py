@@ -14,6 +14,7 @@ import json
 import secrets
 import socket
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 
@@ -128,6 +129,9 @@ class StoreLease:
         self._view = LeaseView()
         self.has_held = False
         """Whether this launcher has ever held the lease."""
+        self.num_absences = 0
+        """How often this launcher has come back from a pause or an outage, in which another may have trained."""
+        self._read_at = time.time()
         self._is_accepted = self._has_announced = self._is_closed = False
         self._waiting: LeaseRecord | None = None
         """The last contents of `WAITING`."""
@@ -165,15 +169,23 @@ class StoreLease:
         if self._store() and self._is_accepted and not self._me.pool:
             run_briefly(self._release, RELEASE_TIMEOUT_S)
 
+    @property
+    def _interval_s(self) -> float:
+        return HUB_INTERVAL_S if is_hub_bucket(self._store()) else INTERVAL_S
+
     def _run(self) -> None:
         while not self._is_closed:
             if self._store():
                 self.poll()
-            self._wake.wait(HUB_INTERVAL_S if is_hub_bucket(self._store()) else INTERVAL_S)
+            self._wake.wait(self._interval_s)
             self._wake.clear()
 
     def _update(self) -> None:
         self._view = self._view.after_read(self._read(HOLDER), self._me)
+        previous_read_at = self._read_at
+        self._read_at = time.time()  # the monotonic clock stands still while a machine is suspended
+        if self._read_at - previous_read_at > 2 * self._interval_s and not self._me.pool:
+            self.num_absences += 1
         if not self._is_accepted:
             if self._view.may_write(self._me):
                 self._view = replace(self._view, rival=None)

@@ -39,6 +39,7 @@ from outlast.errors import (
 )
 from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.launch.rank import host_resources
+from outlast.launch.rank.debugger import connect_debugger
 from outlast.launch.rank.early_variables import watch_early_variables
 from outlast.launch.rank.misplaced_options import watching_arguments
 from outlast.launch.rank.rank_setup import (
@@ -76,6 +77,8 @@ def run_script(plan: RankPlan) -> int:
     if plan.placement:
         prepare_children()
     start_heartbeat(plan.config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
+    if launch_context.is_launched:
+        connect_debugger()
     start = ScriptStart()
     if plan.config.job.run_dir:
         run_dir = Path(plan.config.job.run_dir).absolute()

@@ -21,6 +21,7 @@ from outlast.core.events import kinds
 from outlast.core.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longest_killed_s
 from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED
 from outlast.launch.command_line.options import LaunchOptions, group_config, threads_per_rank
+from outlast.launch.console.terminal import terminal_variables
 from outlast.launch.console.traceback_dedup import ExceptionInfo
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.replicas import restart_policy
@@ -163,6 +164,11 @@ class ReplicaPool:
     def bar(self) -> str:
         """The first progress bar that any rank is drawing, or ""."""
         return next((bar for group in self.groups for member in group.members if (bar := member.output.bar)), "")
+
+    @property
+    def is_at_prompt(self) -> bool:
+        """Whether a rank's debugger has the terminal."""
+        return any(member.output.prompts.is_at_prompt for group in self.groups for member in group.members)
 
     def start(self) -> None:
         """Add the groups that the launch starts with."""
@@ -385,9 +391,12 @@ class ReplicaPool:
         group.begin_incarnation(secrets.token_hex(4))
         size = len(group.members)
         first_gpu = (group.number - self._job.first) * size
+        terminal = terminal_variables() if size == len(self.groups) == 1 else {}
         with listen(LOOPBACK) as store:
             host, port = store.getsockname()[:2]
-            self._fork_ranks(group, store, lambda rank: torchrun_variables(rank, size, first_gpu + rank, host, port))
+            self._fork_ranks(
+                group, store, lambda rank: torchrun_variables(rank, size, first_gpu + rank, host, port) | terminal
+            )
 
     def _fork_ranks(self, group: ReplicaGroup, store: socket.socket, env: Callable[[int], dict[str, str]]) -> None:
         """Request a group's processes. Rank 0 inherits `store`, and each rank gets the variables `env(rank)`."""
@@ -510,6 +519,8 @@ class ReplicaPool:
         reason = f"{decision.reason}; {detail}" if detail else decision.reason
         if is_reloading and code == EXIT_FAILED:
             reason = "must load a checkpoint, because the leader has changed"
+        if code == -signal.SIGKILL and KILLED_BY_WATCHDOG in group.member(rank).output.last:
+            reason += "; it was hung"
         if code == -signal.SIGKILL and not (detail or self._has_sent_kill(group, rank)):
             self._loop.log(f"{group.name}: {restart_policy.UNEXPLAINED_KILL}")
         if len(group.members) > 1:
@@ -547,7 +558,11 @@ class ReplicaPool:
         timed_out = longest_killed_s(self._loop.training_dir, self._loop.member(group.name, group.incarnation)) > 0
         step = progress.reached.get(group.incarnation, 0) + 1
         commits = progress.committed[group.incarnation]
-        group.failures = group.failures.add(restart_policy.Failure(code, step, commits, timed_out))
+        # Other programs may have peers, with which the cause may lie.
+        has_own_loops = bool(self._job.plan.loops and self._job.plan.loops.nests)
+        raised = group.raised if has_own_loops else None
+        program = progress.programs.get(group.incarnation)
+        group.failures = group.failures.add(restart_policy.Failure(code, step, commits, timed_out, raised, program))
         group.counts_as_restart = not (timed_out or group.was_preempted or code == -signal.SIGTERM)
 
     def _apply_decision(self, group: ReplicaGroup, decision: RestartDecision, reason: str) -> None:

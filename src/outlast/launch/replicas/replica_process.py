@@ -10,6 +10,7 @@ from typing import Literal
 
 from outlast.config import Settings
 from outlast.launch.console.output_lines import LineSplitter
+from outlast.launch.console.terminal import PromptReader
 from outlast.launch.console.traceback_dedup import ExceptionInfo, TracebackDeduplicator
 from outlast.launch.replicas.restart_policy import FailureStreak, Outcome
 from outlast.launch.replicas.secret_announcements import without_secrets
@@ -56,6 +57,7 @@ class ProcessOutput:
         """The current process's last line, which after a failure is the error message."""
         self.requests = RequestReader()
         """Has the process's request to start the script again, if it has made one."""
+        self.prompts = PromptReader()
         self._last_line = self._last_report = ""
         self._launch_log = launch_log
         self._print_line = print_line
@@ -114,9 +116,10 @@ class ProcessOutput:
             self.fd = -1
         self._write(self._lines.end())
         self._show(self._tracebacks.end())
+        self.prompts.is_at_prompt = False
 
     def _write(self, lines: list[str]) -> None:
-        lines = self.requests.take_requests(lines)
+        lines = self.prompts.take_announcements(self.requests.take_requests(lines))
         lines = self._notices.take_announcements(without_secrets(lines))
         if not lines:
             return

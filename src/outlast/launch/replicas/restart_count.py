@@ -1,12 +1,15 @@
 """Counts how often a whole run has restarted since its newest checkpoint, over all of its launches.
 
-    STORE/restarts/TRAINING-STEP-ROUND.NUMBER    empty; in the run directory, without a store
+    STORE/restarts/TRAINING-STEP-ROUND[-CODE].NUMBER    empty; in the run directory, without a store
 
-The name begins with the checkpoint from which the run restarts, so a new checkpoint begins a new count. A failure's
-number follows the highest that there was when its group started. So hosts that fail together write the same file.
+The name begins with the checkpoint from which the run restarts and a hash of a script's code, so a new checkpoint or
+an edit begins a new count. A failure's number follows the highest that there was when its group started. So hosts that
+fail together write the same file.
 """
 
+import json
 import re
+import zlib
 from collections.abc import Collection
 from pathlib import Path
 
@@ -15,12 +18,13 @@ from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.core.run_dir import checkpoint_files
 from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.programs.records.script_sources import read_sources
 from outlast.utils.background import run_briefly
 
 DIRECTORY = "restarts"
 TIMEOUT_S = 10.0
 """Maximum wait for the store. Without an answer, only this launch's restarts count."""
-_RECORD = re.compile(rf"{DIRECTORY}/(?P<checkpoint>\d+-\d+-\d+)\.(?P<number>\d{{1,9}})")
+_RECORD = re.compile(rf"{DIRECTORY}/(?P<checkpoint>\d+-\d+-\d+(-\d+)?)\.(?P<number>\d{{1,9}})")
 
 
 class RestartCount:
@@ -65,6 +69,10 @@ class RestartCount:
         """
         newest = self._newest_checkpoint(store, training)
         checkpoint = f"{training}-{newest.step}-{newest.round}"
+        address = str(training_location(store or self._run_dir, training))
+        sources = run_briefly(lambda: read_sources(address), TIMEOUT_S)
+        if sources and sources.trained:
+            checkpoint += f"-{zlib.crc32(json.dumps(sources.trained, sort_keys=True).encode())}"
         number = _highest_number({*earlier, *self._counted}, checkpoint) + 1
         own = f"{DIRECTORY}/{checkpoint}.{number}"
         self._counted.add(own)

@@ -1,5 +1,6 @@
 """The restart policy: pure functions that decide what follows a process's exit, and give the reason."""
 
+import builtins
 import signal
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -24,6 +25,7 @@ UNEXPLAINED_KILL = (
     "outlast didn't send that SIGKILL. If you didn't either, the host may have run out of memory: look for the "
     "kernel's OOM killer in `dmesg`"
 )
+_WRONG_PATH_ERRORS = (FileNotFoundError, FileExistsError, IsADirectoryError, NotADirectoryError)
 
 Outcome = Literal["restart", "finished", "refused", "stopped", "given up", "unsaved"]
 
@@ -77,6 +79,16 @@ def first_failure(exits: Sequence[tuple[int, int, str]]) -> tuple[int, int, str]
     return (rejected or signalled or failed or list(exits))[0]
 
 
+def may_be_cured(raised: ExceptionInfo) -> bool:
+    """Return whether an exception may come from the host or the network, so that a later attempt may not raise it."""
+    if "." in raised.kind:  # a library's own class, as for a GPU's memory or an HTTP status
+        return True
+    kind = getattr(builtins, raised.kind, None)
+    if kind is RuntimeError:  # PyTorch has no other class for most errors of devices and of loaders' workers
+        return not raised.statement.startswith("raise ") or "-packages/" in raised.frames[-1]
+    return isinstance(kind, type) and issubclass(kind, OSError | MemoryError) and kind not in _WRONG_PATH_ERRORS
+
+
 @dataclass(frozen=True)
 class Failure:
     """One failure of a group: its exit code, the step in progress, and the steps committed since it last started."""
@@ -86,6 +98,16 @@ class Failure:
     commits: int
     timed_out: bool = False
     """Whether the group was killed because a microbatch timed out. After the restart, that timeout is doubled."""
+    raised: ExceptionInfo | None = None
+    """The exception that has ended a script with its own loops, if any."""
+    program: str | None = None
+    """Identifies the program's code, if it has begun to train."""
+
+    def repeats(self, earlier: "Failure") -> bool:
+        """Return whether this is an earlier failure's exception again, without progress, and no attempt can cure it."""
+        if not self.raised or self.step > earlier.step:
+            return False
+        return self.raised.has_same_cause(earlier.raised) and not may_be_cured(self.raised)
 
 
 @dataclass(frozen=True)
@@ -96,12 +118,18 @@ class FailureStreak:
     count: int = 0
     where: str = ""
     """Where in training the failures happen, such as "at step 57"."""
+    is_hopeless: bool = False
+    """Whether the last failure `repeats` the one before."""
 
     def add(self, failure: Failure) -> "FailureStreak":
         """Return the streak with one more failure. A failure at a different point in training starts a new streak."""
         if failure.timed_out:  # the growing limit is the backoff, and a slow microbatch fits into it eventually
             return FailureStreak(failure, 1)
         last = self.last
+        if last and last.program and failure.program and last.program != failure.program:  # it has been edited
+            return FailureStreak(failure, 1)
+        if last and failure.repeats(last):
+            return FailureStreak(failure, self.count + 1, is_hopeless=True)
         same_code = self.last is not None and self.last.code == failure.code
         if last and failure.commits == last.commits == 0:
             where = "without a commit"
@@ -136,6 +164,9 @@ def after_exit(code: int, streak: FailureStreak, *, chaos: bool = False) -> Rest
     reason = describe_exit(code)
     if chaos:
         return RestartDecision("restart", f"{reason} on purpose", 0.0)
+    if streak.is_hopeless:
+        advice = "correct the script, and repeat the command to continue from the newest checkpoint"
+        return RestartDecision("given up", f"{reason}; giving up after the same exception at the same place: {advice}")
     if streak.count >= MAX_FAILURES:
         return RestartDecision(
             "given up", f"{reason}; giving up after {streak.count} consecutive failures {streak.where}"

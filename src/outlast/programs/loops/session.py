@@ -2,11 +2,11 @@
 
 import shutil
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 from outlast.config.context.launch_context import launch_context, training_suffix
 from outlast.core.engine.engine import Engine
@@ -29,6 +29,8 @@ from outlast.utils.processes.signals import install_graceful_stop
 
 EXCEPTION_WAIT_S = 30.0
 """How long a rank that has left its loops with an exception waits for the others to do the same."""
+FAILURE_WAIT_S = 600.0
+"""How long a rank that has failed waits for its last checkpoint to be written and uploaded."""
 
 
 class _NoAccumulator:
@@ -136,9 +138,17 @@ class Session:
         is_final = self._pending is None
         self.engine.finish(uploads=uploads and is_final, mark_done=is_final, **marker)
 
+    def fail_with(self, describe: Callable[[], str]) -> NoReturn:
+        """Store the last step without marking the run as finished, and then raise a `UserError` with some message."""
+        self.engine.finish(mark_done=False)
+        raise UserError(describe())
+
     def close(self, error: BaseException | None) -> None:
         """Log the outcome of a training that an error has ended, or that is finished, once that is certain."""
         self.until_closed.close()
+        if isinstance(error, Exception) and not isinstance(error, UserError) and hasattr(self.engine, "checkpoints"):
+            # The next attempt may fail before its first step, and the host may be released after that.
+            self.engine.checkpoints.await_stored(FAILURE_WAIT_S)
         if error or not self._pending:
             self._end_with(error)
             return

@@ -24,6 +24,7 @@ from outlast.core.parallel.shards import is_sharded
 from outlast.core.run_dir.run_identity import FROZEN, NUMERICS_KEY, display_name, is_allowed
 from outlast.errors import UserError
 from outlast.programs.loops.data_parallel import DataParallelState
+from outlast.programs.loops.finite_weights import FiniteWeightsCheck
 from outlast.programs.loops.objects import Gradients, find_objects
 from outlast.programs.loops.position import POSITION, Position
 from outlast.programs.state.export_restore import export_state, live_tensors, restore_state
@@ -60,6 +61,7 @@ class ScriptState:
     Attributes:
         loaded: The position of the checkpoint that the engine has loaded, if any.
         stored: That checkpoint.
+        finite_weights: Marks the checkpoints whose weights aren't finite.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class ScriptState:
         self.loaded: Position | None = None
         self.stored: StoredState | None = None
         self._tensors = objects.capture().shared
+        self.finite_weights = FiniteWeightsCheck(engine, objects)
 
     def refresh(self) -> None:
         """Look at the objects again, because the tracker refers to their tensors by name."""
@@ -120,6 +123,7 @@ class ScriptState:
         tracked_state = self.tracker.state()
         tracked, metadata["plain"][TRACKED] = tracked_state.export()
         metadata |= self.tracker.completeness(tracked_state)
+        metadata |= self.finite_weights.on_capture()
         self.tracker.report_saved()
         layout = metadata["layout"]
         omitted = {*layout["parameters"]} - {*layout["registered"], *layout["constants"]}
@@ -166,6 +170,7 @@ class ScriptState:
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """End the run if the checkpoint is its last."""
+        self.finite_weights.load_metadata(metadata)
         if metadata["ends"]:
             self._engine.end_run()
 

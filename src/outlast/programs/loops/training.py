@@ -1,5 +1,6 @@
 """One training of a script with its own loops: its start or resume, its steps and its end."""
 
+import time
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
@@ -34,8 +35,11 @@ from outlast.programs.loops.changed_batches import BatchChanges, batch_size_of, 
 from outlast.programs.loops.changed_settings import InitialSettings
 from outlast.programs.loops.cursor import Cursor
 from outlast.programs.loops.data_parallel import connect_ranks
+from outlast.programs.loops.epoch_ends import EpochEnds
 from outlast.programs.loops.extension import Extension, LastExit
 from outlast.programs.loops.first_start import describe_start
+from outlast.programs.loops.hang_watch import HangWatch
+from outlast.programs.loops.header_lengths import estimate_length
 from outlast.programs.loops.moments import Moments, read_rngs, write_rngs
 from outlast.programs.loops.planned_dirs import PlannedDirs
 from outlast.programs.loops.position import Place, Position
@@ -110,6 +114,9 @@ class ScriptTraining:
         self._engine = engine = self._session.engine
         self._state = ScriptState(engine, objects, nest, self._position)
         self._tracker = self._state.tracker
+        self._finite_weights = self._state.finite_weights
+        self._hang_watch = HangWatch(engine)
+        self._epoch_ends = EpochEnds(time.monotonic())
 
         options = launch_context.plan.options.survive_arguments() or {}
         self._verifier = StepVerifier(engine, loaders, is_enabled=options.get("check", True) is not False)
@@ -217,6 +224,7 @@ class ScriptTraining:
         )
         stack.enter_context(self._observer.installed())
         stack.enter_context(assigned(self._loaders, "on_batch", self._on_batch))
+        stack.callback(self._hang_watch.end)
         stack.callback(self._iterators.close)
         stack.callback(self.recorder.close)
         stack.enter_context(self._structure.watch())
@@ -242,6 +250,7 @@ class ScriptTraining:
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
         self._iterators.note_header(depth, iterable)
         self._header_ids[depth] = 0 if is_shared else id(iterable)
+        self._epoch_ends.on_entry(depth, estimate_length(iterable), self.cursor.positions[-1].num_passes)
         if self._batch_changes and self.cursor.is_returning:
             items = self._batch_changes.items_of(iterable)
         else:
@@ -262,10 +271,12 @@ class ScriptTraining:
 
     def leave_loop(self, is_exhausted: bool) -> None:
         """Close the innermost open loop."""
+        self._epoch_ends.on_exit(len(self.cursor.positions) - 1, self.cursor.positions[-1].num_passes)
         self.cursor.leave(is_exhausted)
         self._iterators.leave(len(self.cursor.positions))
 
     def _on_batch(self, batch: Any) -> None:
+        self._hang_watch.signs.note_batch()
         self.recorder.note_batch(batch)
         self._iterators.note_loader_read()
 
@@ -358,6 +369,8 @@ class ScriptTraining:
         self._tracker.program.frames.release_values()
         self._observer.clear()
         self._reporter.restart_clock()
+        if self._hang_watch.has_hung:  # it may hang at the same place again, before this process has made a step
+            self._hang_watch.begin()
         write_rngs(resume.place.rngs)
         self._begin_step()
 
@@ -417,18 +430,43 @@ class ScriptTraining:
             return
         self._checkpoint_between_passes(is_possible=False)
         self._commit()
-        flags = [engine.stop.requested, not self.cursor.is_resumable, bool(engine.reproducibility.own_nondeterminism())]
-        shared = zip(*engine.ranks.all([*flags, self._moments.has_long_steps]), strict=True)
-        self._is_stopping, lacks_moments, is_nondeterministic, has_long_steps = map(any, shared)
+        self._hang_watch.on_step()
+        positions = self.cursor.positions
+        flags = [
+            engine.stop.requested,
+            not self.cursor.is_resumable,
+            bool(engine.reproducibility.own_nondeterminism()),
+            self._moments.has_long_steps,
+            self._epoch_ends.on_step(len(positions) - 1, positions[-1].num_passes, time.monotonic()),
+            self._finite_weights.is_due,
+        ]
+        shared = map(any, zip(*engine.ranks.all(flags), strict=True))
+        self._is_stopping, lacks_moments, is_nondeterministic, has_long_steps, ends_epoch, checks_weights = shared
         self._awaits_pass_end = lacks_moments and has_long_steps
         engine.reproducibility.share_nondeterminism(is_found=is_nondeterministic)
         if self._is_stopping and not lacks_moments:
             self._stop()
             return
+        if checks_weights:
+            self._finite_weights.check()
         if not lacks_moments:
-            engine.after_commit()
+            self._after_commit(ends_epoch)
         self._begin_step()
         self._moments.on_step()
+
+    def _after_commit(self, ends_epoch: bool = False) -> None:
+        """Start a checkpoint if one is due.
+
+        Raises:
+            UserError: The weights haven't been finite for too long.
+        """
+        engine = self._engine
+        if self._finite_weights.has_lasted():
+            self._hang_watch.end()
+            self._session.fail_with(self._finite_weights.describe_failure)
+        if ends_epoch:
+            engine.checkpoints.request_now(engine.step)
+        engine.after_commit()
 
     def _checkpoint_between_passes(self, is_possible: bool) -> None:
         """Stop or start a due checkpoint, if the last step awaits that and all ranks have ended their outer passes.
@@ -449,7 +487,7 @@ class ScriptTraining:
         if self._is_stopping and not self._verifier.is_checking:
             self._stop()
         elif not self.recorder.is_recording:
-            engine.after_commit()
+            self._after_commit()
             self._begin_step()
 
     def _begin_step(self) -> None:
@@ -465,6 +503,7 @@ class ScriptTraining:
         """
         engine = self._engine
         verifier = self._verifier
+        self._hang_watch.end()
         self._session.store_last_step(uploads=False)
         files = engine.launcher.files
         has_lasting_effects = bool(files and files.has_unordered_files(engine.step))
@@ -558,6 +597,7 @@ class ScriptTraining:
         epoch's validation. The final one replaces it as that step's next round.
         """
         engine = self._engine
+        self._hang_watch.end()
         if self._resume and self._resume.extension and not self._observer.has_updated:
             self._stay_finished(self._resume, ending)
         rngs = read_rngs()
@@ -571,6 +611,9 @@ class ScriptTraining:
             self._reporter.flush()
             engine.end_run()
             engine.after_commit(last=True)
+        self._finite_weights.check()
+        if self._finite_weights.must_end:
+            self._session.fail_with(self._finite_weights.describe_failure)
         self._session.store_last_step()
         self._tracker.check_missing()
         write_rngs(rngs)

@@ -11,11 +11,12 @@ import functools
 import os
 import select
 import signal
+import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from multiprocessing import util
+from multiprocessing import popen_fork, util
 from types import FrameType
 from typing import ClassVar, NoReturn
 
@@ -109,11 +110,16 @@ class SignalRelay:
 
         def block() -> None:
             masks.previous = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+            masks.is_shielded = bool(_shield_owners) and sys._getframe(1).f_globals is vars(popen_fork)
 
         def unblock() -> None:
             signal.pthread_sigmask(signal.SIG_SETMASK, masks.previous)
 
-        os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
+        def unblock_in_child() -> None:
+            if not masks.is_shielded:  # otherwise the signal could end the child before `_shield_fork` has run
+                unblock()
+
+        os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock_in_child)
 
     def subscribe(self, handler: Handler) -> Callable[[], None]:
         """Relay stop signals to a handler of the calling thread, and return a function that unsubscribes it."""

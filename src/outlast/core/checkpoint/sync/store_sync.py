@@ -25,7 +25,7 @@ from outlast.core.events import event_files, rollback_log, seconds_since
 from outlast.core.launcher import Launcher
 from outlast.core.lifecycle.commit_id import CommitId
 from outlast.core.run_dir import checkpoint_files
-from outlast.core.run_dir.incomplete import newest_complete_step, resume_step
+from outlast.core.run_dir.incomplete import NON_FINITE, newest_complete_step, newest_finite_step, resume_step
 from outlast.core.run_dir.run_identity import Metadata, differences, fork_between
 from outlast.core.store.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.core.store.client.remote_fs import RemoteFS, describe_error
@@ -214,8 +214,8 @@ class StoreSync:
         unsent = newer_steps(local, stored) - replaced
         if not unsent:
             return False
-        resumed = resume_step(local)  # which may precede incomplete checkpoints
-        step = resumed if resumed in unsent else max(unsent)
+        # A checkpoint to which the run may return comes before later ones that are incomplete or not finite.
+        step = min(unsent & {resume_step(local), local[max(local)].get(NON_FINITE)}, default=max(unsent))
         commit = CommitId.of(local[step])
         directory = checkpoint_files.checkpoint_path(self.run_dir, step)
         self._startup.upload_listings()
@@ -262,7 +262,10 @@ class StoreSync:
         every = settings.keep_every
         interim = [step for step, metadata in valid.items() if metadata.get(checkpoint_files.INTERIM)]
         complete = newest_complete_step(valid)
-        return set(retention.superseded(steps, valid, newest, keep, every, best, trusted, retained, interim, complete))
+        finite = newest_finite_step(valid)
+        return set(
+            retention.superseded(steps, valid, newest, keep, every, best, trusted, retained, interim, complete, finite)
+        )
 
     def _local(self) -> dict[int, Metadata]:
         """Return step -> metadata of the valid checkpoints on disk."""

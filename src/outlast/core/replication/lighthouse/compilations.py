@@ -24,6 +24,10 @@ class CompilationTracker:
         """Forget earlier compilations."""
         self._active.clear()
         self._report(0.0)
+        self.watch_dynamo()
+
+    def watch_dynamo(self) -> None:
+        """Register with Dynamo, if that is imported and doesn't have the callbacks."""
         (on_start, on_end) = self._dynamo_callbacks
         dynamo = sys.modules.get("torch._dynamo.callback")
         if dynamo and on_start not in dynamo.callback_handler.start_callbacks:  # torch.compiler.reset() removes it

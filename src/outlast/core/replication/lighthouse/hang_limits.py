@@ -19,6 +19,10 @@ GROWTH = 2.0
 """The factor by which a microbatch's time limit grows after its group was killed as hung."""
 SLOWDOWN = 2.0
 """The factor by which a group may be slower than a peer on the same microbatch before it counts as hung."""
+MIN_IDLE_S = 600.0
+"""The least time for which a script with its own loops may show no progress, unless the user sets another."""
+GAP_FACTOR = 4.0
+"""How many times longer than its longest gap so far such a script may show none."""
 MAX_RECORD_S = 1e8
 """The longest plausible duration in a kill record (three years). Larger ones would overflow collectives' timeouts."""
 KILLED_BY_WATCHDOG = "watchdog: "
@@ -62,6 +66,18 @@ def hang_timeout(times: Timeouts, killed_after_s: float) -> float:
         killed_after_s: The longest microbatch for which this group has been killed, or 0.
     """
     return max(times.microbatch, GROWTH * killed_after_s)
+
+
+def idle_limit(given_ms: int | None, longest_gap_s: float, killed_after_s: float) -> float:
+    """Return the seconds without progress after which a script with its own loops counts as hung.
+
+    Args:
+        given_ms: The user's value of `SETTING`, if any.
+        longest_gap_s: The longest time without progress that has ended by itself.
+        killed_after_s: The longest such time for which the group has been killed, or 0.
+    """
+    least_s = given_ms / 1000 if given_ms else MIN_IDLE_S
+    return max(least_s, GAP_FACTOR * longest_gap_s, GROWTH * killed_after_s)
 
 
 def hang_reason(

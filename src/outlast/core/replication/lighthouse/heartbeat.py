@@ -6,6 +6,8 @@ deadline. After it, or while the trainer is stopped (SIGSTOP, a debugger), the w
 for this group. A trainer that stays stuck much longer is killed, and its launcher restarts it. If no other live group
 has the state, the trainer gets `times.phase` longer, because a common cause such as a shared disk may recover.
 Microbatches run the user's code and may be legitimately slow, so `hang_limits` decides when one counts as hung.
+
+A script with its own loops has no phases and no peers. It only renews one deadline; see `Heartbeat.expect_progress`.
 """
 
 import contextlib
@@ -67,6 +69,8 @@ class _SharedState(ctypes.Structure):
         ("stuck", ctypes.c_double),  # seconds past the deadline after which the trainer is killed
         ("expected", ctypes.c_double),  # expected duration of the current phase
         ("in_microbatch", ctypes.c_bool),
+        ("idle_limit", ctypes.c_double),  # the argument of `expect_progress`, or 0
+        ("in_debugger", ctypes.c_bool),
         ("step", ctypes.c_int64),  # the last committed step; -1 to ignore the peers' progress
         ("compiled_until", ctypes.c_double),  # see `CompilationTracker`
         ("killed_after", ctypes.c_double),  # the longest microbatch for which this group has been killed
@@ -197,6 +201,26 @@ class Heartbeat:
         shared.step = -1
         shared.until = time.monotonic() + seconds
 
+    def expect_progress(self, limit_s: float | None) -> None:
+        """Have the trainer killed as hung unless it calls this again within `limit_s`. None lifts the deadline."""
+        self._compilations.watch_dynamo()
+        self._shared.idle_limit = limit_s or 0.0
+        # The watchdog counts the second half itself, and leaves out the time for which the trainer is stopped.
+        self.expect(limit_s / 2 if limit_s else math.inf, math.inf)
+
+    def has_compiled(self, since: float) -> bool:
+        """Return whether the trainer has compiled anything after a monotonic time."""
+        return self._shared.compiled_until > since
+
+    @property
+    def is_in_debugger(self) -> bool:
+        """Whether the trainer waits at a debugger's prompt, which the watchdog treats like SIGSTOP."""
+        return self._shared.in_debugger
+
+    @is_in_debugger.setter
+    def is_in_debugger(self, value: bool) -> None:
+        self._shared.in_debugger = value
+
     @contextmanager
     def away(self, reason: str, after_s: float = 0.0) -> Iterator[None]:
         """Let peers continue without this group once the block has run for `after_s`. Hang detection stays active."""
@@ -309,6 +333,16 @@ class _Watchdog:
                 f"If microbatches can take this long, raise {hang_limits.SETTING}"
             )
 
+    def _check_progress(self, late_s: float) -> None:
+        """Kill a trainer that has gone past the limit of `Heartbeat.expect_progress`."""
+        limit_s = self._shared.idle_limit
+        if limit_s and late_s > limit_s / 2 and self._shared.until == self._until:
+            self._kill(
+                f"the script has shown no progress for {limit_s:.0f} s, so it is killed as hung, to be restarted "
+                f"{self._record_kill(limit_s)}. The stacks above show where it was. If it was only slow, raise "
+                f"{hang_limits.SETTING}"
+            )
+
     def _record_kill(self, elapsed_s: float) -> str:
         """Record that a hung microbatch is being killed, and describe the time limit that applies after the restart."""
         path = Path(os.fsdecode(self._shared.record))
@@ -359,11 +393,11 @@ class _Watchdog:
                 shared.over = False
                 late_s = 0.0
                 reported = ""
-            if not shared.ready:
+            if not (shared.ready or shared.idle_limit):
                 checked_at = time.monotonic()
                 continue
             stuck = shared.stuck  # read before `until`, so an expired deadline never meets a newer, shorter limit
-            trainer = state(self._trainer)
+            trainer = "t" if shared.in_debugger else state(self._trainer)
             previous, checked_at = checked_at, time.monotonic()
             if not self._is_late(paused_s):
                 late_s = 0.0
@@ -375,6 +409,9 @@ class _Watchdog:
                 late_s += min(checked_at - previous, beat + 2 * self._times.heartbeat)
                 if shared.in_microbatch:
                     self._check_microbatch(client, late_s)
+                self._check_progress(late_s)
+            if not shared.ready:
+                continue
             reason = shared.away.partition(b"\0")[0]  # the trainer may have cleared it while it was being read
             away = reason.decode(errors="replace") if time.monotonic() > shared.away_from else ""
             if late_s > stuck:

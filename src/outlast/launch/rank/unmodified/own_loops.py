@@ -31,6 +31,7 @@ from outlast.programs.records.loop_files import write_loop_plan
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice
+from outlast.utils.processes.signals import shield_loader_workers
 
 if TYPE_CHECKING:
     from outlast.programs.loops.probes import Probes
@@ -72,6 +73,7 @@ class OwnLoops:
             from outlast.programs.loops.probes import Probes
             from outlast.programs.loops.runtime import LoopRuntime  # other programs load none of these
 
+            shield_loader_workers(self)  # the script may start them before its loops
             self._patches.enter_context((loaders := LoaderPositions()).installed())
             self._probes = Probes(self._plan.probes, self._add_probes)
             runtime = LoopRuntime(self._plan, loaders, self._probes, before_training)
