@@ -181,11 +181,12 @@ class StoreLease:
             self._wake.clear()
 
     def _update(self) -> None:
-        self._view = self._view.after_read(self._read(HOLDER), self._me)
+        holder = self._read(HOLDER)
         previous_read_at = self._read_at
         self._read_at = time.time()  # the monotonic clock stands still while a machine is suspended
         if self._read_at - previous_read_at > 2 * self._interval_s and not self._me.pool:
             self.num_absences += 1
+        self._view = self._view.after_read(holder, self._me)
         if not self._is_accepted:
             if self._view.may_write(self._me):
                 self._view = replace(self._view, rival=None)

@@ -100,6 +100,22 @@ def test_a_host_that_reaches_only_the_bucket_waits_instead_of_training_alone(hos
     hosts.finish([first, second])
 
 
+@pytest.mark.timing
+def test_a_host_that_has_lost_its_link_and_its_bucket_rejoins(hosts):
+    first = hosts.launch("a", 0)
+    hosts.wait_for_commit("a", groups=1)
+    second = hosts.launch("b", 1)
+    hosts.wait_for_commit("b", groups=2)
+    hosts.cluster.plug(1, "down")
+    until = time.time() + OUTAGE_S
+    while time.time() < until:
+        hosts.wait_for_commit("a", groups=1)
+    hosts.cluster.plug(1, "up")
+    print("UP", time.time())
+    print("BACK", hosts.wait_for_commit("b", groups=2)["t"])
+    hosts.finish([first, second])
+
+
 @contextlib.contextmanager
 def frozen(pid):
     """Stop a process and its descendants. Their kernel still accepts connections."""
