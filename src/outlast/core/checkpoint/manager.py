@@ -27,6 +27,7 @@ from outlast.core.launcher import Launcher
 from outlast.core.parallel import Ranks
 from outlast.core.run_dir import checkpoint_files, incomplete, rollback
 from outlast.errors import UnsavedError
+from outlast.utils.background import run_briefly
 from outlast.utils.files.atomic_fs import staging_dir
 from outlast.utils.processes.stop_token import StopToken
 
@@ -352,11 +353,27 @@ class CheckpointManager:
 
     def await_stored(self, timeout_s: float) -> None:
         """Wait until the last checkpoint is written and uploaded, before this rank fails. It uses no collective."""
+        if not self.schedule.is_leader:  # this process has made no step
+            return
         deadline = time.monotonic() + timeout_s
-        if self.writer.running and self.writer.running.is_alive():
-            self.writer.running.join(timeout_s)
-        while self.store and self.store.poll() and not self.store.error and time.monotonic() < deadline:
-            time.sleep(0.01)
+        write = self.writer.running
+        if write and write.is_alive():
+            write.join(timeout_s)
+        step = write.step if write and not write.error else self.saved_step
+        while step and self.settings.store and self._is_uploading(step) and time.monotonic() < deadline:
+            time.sleep(0.05 if self.store else 1.0)
+
+    def _is_uploading(self, step: int) -> bool:
+        """Return whether a step's checkpoint is on its way to a store that works.
+
+        Ranks other than 0 ask the store itself. They must wait too, because a rank's failure ends the whole group.
+        """
+        if self.store:
+            return self.store.poll() and not self.store.error
+        from outlast.core.store.checkpoint_store import CheckpointStore  # only a run with a store loads its code
+
+        stored = run_briefly(CheckpointStore(self.settings.store).newest_commit)
+        return stored is not None and stored.step < step
 
     def _on_written(self, write: WriterThread) -> None:
         """Log a complete checkpoint and wake the uploader. The thread that has written it calls this."""

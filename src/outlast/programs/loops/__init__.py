@@ -17,6 +17,8 @@ has the plain script's bits. It only adds checkpoints, in four stages:
 A resume with an allowed change also gets the script's new settings (`changed_settings.py`), may begin the epoch's data
 again (`changed_batches.py`), and may make a finished run longer (`extension.py`). `resume.py` decides which.
 
+`hang_watch.py`, `finite_weights.py` and `epoch_ends.py` limit what a hang, a NaN and a typo cost.
+
 A *pass* is one execution of a loop's body. A *training* lasts from the entry into a nest's outermost loop until the
 exit from it, which may be an exception (`caught_exceptions.py`). Start reading at `runtime.py`.
 """

@@ -69,11 +69,8 @@ class HangWatch:
     def end(self) -> None:
         """Expect no more progress of this rank."""
         self._has_ended.set()
-        if self._thread and self._heartbeat:
-            self._heartbeat.expect_progress(None)
+        if self._thread:
             self._thread.join(MAX_INTERVAL_S)
-            self._heartbeat.expect_progress(None)  # the thread may have renewed the deadline meanwhile
-            self.signs.close()
 
     @property
     def _limit_s(self) -> float:
@@ -81,20 +78,28 @@ class HangWatch:
         return hang_limits.idle_limit(given_ms, self._longest_gap_s, self._killed_after_s)
 
     def _run(self, heartbeat: Heartbeat) -> None:
-        with suppress(RuntimeError):  # the ranks' store is gone, so the group is about to be restarted
-            # The script's own connection may be blocked in a wait for another rank.
-            store = dist.distributed_c10d._get_default_store().clone() if self._engine.ranks.size > 1 else None
-            seen_count = 0
-            progressed_at = time.monotonic()
-            while not self._has_ended.wait(min(MAX_INTERVAL_S, self._limit_s / 10)):
-                has_new = self.signs.has_new() or self._is_excused(heartbeat, progressed_at)
-                count = store.add(self._key, int(has_new)) if store else seen_count + has_new
-                if count != seen_count and not self._has_ended.is_set():
-                    now = time.monotonic()
-                    self._longest_gap_s = max(self._longest_gap_s, now - progressed_at)
-                    heartbeat.expect_progress(self._limit_s)
-                    seen_count = count
-                    progressed_at = now
+        try:
+            with suppress(dist.DistError):  # the ranks' store is gone, so the group is about to be restarted
+                self._renew_deadline(heartbeat)
+        finally:
+            heartbeat.expect_progress(None)
+            self.signs.close()
+
+    def _renew_deadline(self, heartbeat: Heartbeat) -> None:
+        """Renew the deadline after each progress, until `end` is called. The ranks count theirs in their store."""
+        # The script's own connection may be blocked in a wait for another rank.
+        store = dist.distributed_c10d._get_default_store().clone() if self._engine.ranks.size > 1 else None
+        seen_count = 0
+        progressed_at = time.monotonic()
+        while not self._has_ended.wait(min(MAX_INTERVAL_S, self._limit_s / 10)):
+            has_new = self.signs.has_new() or self._is_excused(heartbeat, progressed_at)
+            count = store.add(self._key, int(has_new)) if store else seen_count + has_new
+            if count != seen_count:
+                now = time.monotonic()
+                self._longest_gap_s = max(self._longest_gap_s, now - progressed_at)
+                heartbeat.expect_progress(self._limit_s)
+                seen_count = count
+                progressed_at = now
 
     def _is_excused(self, heartbeat: Heartbeat, since: float) -> bool:
         """Return whether this rank has compiled since some time, is in a debugger, or is writing a checkpoint."""

@@ -140,7 +140,7 @@ class Session:
 
     def fail_with(self, describe: Callable[[], str]) -> NoReturn:
         """Store the last step without marking the run as finished, and then raise a `UserError` with some message."""
-        self.engine.finish(mark_done=False)
+        self.engine.finish(uploads=self._pending is None, mark_done=False)  # one that is held back isn't uploaded
         raise UserError(describe())
 
     def close(self, error: BaseException | None) -> None:

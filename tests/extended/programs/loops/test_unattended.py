@@ -94,10 +94,13 @@ def test_several_ranks_that_diverge_fail_together(tmp_path: Path, wrapper: str) 
     assert code == EXIT_REFUSED and "with --checkpoint.load_step 8 " in out and "0 restarts" in out, out
 
 
-def test_a_typo_that_only_one_rank_reaches_costs_no_step(tmp_path: Path) -> None:
-    write(tmp_path, DDP + TYPO.replace("print(val_los)", "torch.distributed.get_rank() or print(val_los)"))
-    code, out = launch(tmp_path, TWO_RANKS, "--checkpoint.interval=100", "--checkpoint.async_mode=async")
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_typo_that_only_one_rank_reaches_costs_no_step(tmp_path: Path, rank: int) -> None:
+    write(tmp_path, DDP + TYPO.replace("print(val_los)", f"torch.distributed.get_rank() == {rank} and print(val_los)"))
+    options = f"--checkpoint.store={tmp_path}/store", "--checkpoint.interval=100", "--checkpoint.async_mode=async"
+    code, out = launch(tmp_path, TWO_RANKS, *options)
     assert code == EXIT_FAILED and "resumed from step 6" in out and "1 restart;" in out, out
+    assert checkpoint_files.checkpoint_steps(tmp_path / "store") == [6]
 
 
 def start(directory: Path, host: str, *args: str, **env: str) -> Forked:

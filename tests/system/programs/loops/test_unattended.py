@@ -107,6 +107,20 @@ def test_training_ends_once_the_weights_have_stayed_nan(tmp_path: Path, monkeypa
     assert outcome.code == EXIT_OK and outcome.result == script.expected, outcome.output
 
 
+def test_a_caught_exception_finishes_no_run_whose_weights_are_nan(tmp_path: Path) -> None:
+    text = """
+try:
+    for step in range(12):
+        update(torch.randn(4, 4) * (torch.nan if step == 4 else 1.0))
+        if model[0].weight.isnan().any():
+            raise FloatingPointError
+except FloatingPointError:
+    finish(model)
+"""
+    outcome = Script(tmp_path, SETUP + text).run(interval=3, **{"checkpoint.store": str(tmp_path / "store")})
+    assert outcome.code == EXIT_REFUSED and "To return to step 3," in outcome.output, outcome.output
+
+
 HEALTHY = """
 model.register_buffer("mask", torch.full((2, 2), -torch.inf).triu(1))
 model.register_buffer("unset", torch.tensor(torch.nan))
