@@ -35,6 +35,8 @@ EXIT_STOPPED = 143
 """Stopped by SIGTERM or Ctrl-C. No committed step is lost."""
 PEER_FAILED = "another rank of this group exited or hangs"
 """Begins the error of a rank that has failed only because of another, and so isn't its group's root cause."""
+DIVERGED = "training has diverged"
+"""Begins the error of a script whose weights aren't finite."""
 _TEMPORARY_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EADDRINUSE, errno.EIO, errno.ESTALE)
 
 

@@ -19,7 +19,7 @@ from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.rank_plan import RankPlan
 from outlast.core.events import kinds
 from outlast.core.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longest_killed_s
-from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED
+from outlast.errors import DIVERGED, EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED
 from outlast.launch.command_line.options import LaunchOptions, group_config, threads_per_rank
 from outlast.launch.console.terminal import terminal_variables
 from outlast.launch.console.traceback_dedup import ExceptionInfo
@@ -265,6 +265,12 @@ class ReplicaPool:
         if self._loop.progress.committed.total() or self.options.script_options.own_resume:  # which reports no steps
             return None
         return restart_policy.check_common_error([g.raised for g in self.present()])
+
+    def check_divergence(self) -> LaunchResult | None:
+        """Return a failed result if the only group has ended because its weights aren't finite."""
+        if self.error_of_exit(EXIT_REFUSED).startswith(DIVERGED):
+            return LaunchResult(EXIT_REFUSED, "the weights aren't finite")
+        return None
 
     def error_of_exit(self, code: int) -> str:
         """Return what a rank has printed before it ended its group with an exit code, or "" if none has."""
@@ -547,6 +553,8 @@ class ReplicaPool:
         return group.killed or group.leaving or self.ending or KILLED_BY_WATCHDOG in group.member(rank).output.last
 
     def _decide(self, group: ReplicaGroup, code: int) -> RestartDecision:
+        if code == EXIT_REFUSED and self.check_divergence():
+            return RestartDecision("refused", f"{DIVERGED}, and a restart would repeat that")
         return restart_policy.after_exit(code, group.failures, chaos=group.killed)
 
     def _finish_events(self, group: ReplicaGroup) -> None:

@@ -17,6 +17,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.core.engine.engine import Engine
 from outlast.core.parallel.shards import local
 from outlast.core.run_dir.incomplete import NON_FINITE
+from outlast.errors import DIVERGED
 from outlast.programs.state.stateful_objects import StatefulObjects
 from outlast.programs.state.tensor_inventory import buffers
 from outlast.utils.messages.formatting import format_age
@@ -112,14 +113,11 @@ class FiniteWeightsCheck:
             remedy = f"Start a new run with other settings, from the finite weights of step {self._finite_step}"
         else:
             remedy = "No checkpoint has finite weights, so start a new run with other settings"
-        return f"training has diverged: {self._describe()}. {remedy}. To accept these weights: {self._flag}"
-
-    @property
-    def _flag(self) -> str:
-        return remedies.allow_change([*self._engine.config.checkpoint.allow_change, ALLOWED])
+        flag = remedies.allow_change([*self._engine.config.checkpoint.allow_change, ALLOWED])
+        return f"{DIVERGED}: {self._describe()}. {remedy}. To accept these weights instead, pass {flag}"
 
     def _describe(self) -> str:
-        return f"{self.name.removeprefix('model.')} is NaN or infinite after step {self._engine.step}"
+        return f"{self.name.removeprefix('model.')} has NaN or infinite values at step {self._engine.step}"
 
     def _find(self) -> list[str]:
         """Return the names of this rank's weights that aren't finite. A buffer may hold infinity, as a bound."""

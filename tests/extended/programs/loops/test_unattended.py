@@ -37,9 +37,9 @@ def keep_on(work):
 def slow_backend(graph, inputs):
     time.sleep({1.5 * LIMIT_S})
     return graph.forward
+compiled = torch.compile(lambda x: x + 1, backend=slow_backend)
 def evaluate():
-    layer, row, batches = nn.Tanh(), torch.ones(1), iter(DataLoader(range(10**6)))
-    compiled = torch.compile(lambda x: x + 1, backend=slow_backend)
+    layer, row, batches = nn.Tanh(), torch.ones(1), iter(DataLoader(range(1000)))
     keep_on(lambda: layer(row))
     keep_on(lambda: next(batches))
     keep_on(lambda: print("evaluating"))
@@ -59,6 +59,7 @@ time.sleep({1.5 * LIMIT_S})
 """
 
 
+@pytest.mark.timing
 def test_slow_code_is_no_hang_even_for_a_rank_that_waits_for_it(tmp_path: Path) -> None:
     write(tmp_path, DDP + SLOW_CODE)
     code, out = launch(tmp_path, TWO_RANKS, SHORT_LIMIT)

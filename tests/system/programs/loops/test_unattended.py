@@ -77,6 +77,7 @@ def test_a_run_that_diverges_fails_and_continues_from_its_last_finite_checkpoint
     store = f"--checkpoint.store={tmp_path}/store"
     code, out = launch(tmp_path, store, "--", "--scale=nan")
     assert code == EXIT_REFUSED and "with --checkpoint.load_step 8 " in out, out
+    assert "the weights aren't finite: step 24" in out and "rejected" not in out, out
     assert not (tmp_path / "host" / "result").exists()
     assert {4, 8} <= {*checkpoint_files.checkpoint_steps(tmp_path / "store")}
 
@@ -102,7 +103,7 @@ def test_training_ends_once_the_weights_have_stayed_nan(tmp_path: Path, monkeypa
     monkeypatch.setattr(finite_weights, "MAX_NON_FINITE_S", 1e-9)
     script = Script(tmp_path, SETUP + STAYS_NAN)
     outcome = script.run(interval=3)
-    assert outcome.code == EXIT_REFUSED and "after step 6. To return to step 3," in outcome.output, outcome.output
+    assert outcome.code == EXIT_REFUSED and "at step 6. To return to step 3," in outcome.output, outcome.output
     outcome = script.run(interval=3, **{"checkpoint.allow_change": [finite_weights.ALLOWED]})
     assert outcome.code == EXIT_OK and outcome.result == script.expected, outcome.output
 
