@@ -60,10 +60,9 @@ def _hashes_of(weights: Collection[Tensor]) -> WeakIdKeyDictionary:
     """Return a hash of each weight. Its version wouldn't do, because an update through `.data` doesn't count there."""
     hashes = WeakIdKeyDictionary()
     if weights:  # most scripts have none, and needn't load this code
-        from outlast.programs.state.tracking.snapshot import array_hash
+        from outlast.programs.state.tracking.snapshot import array_hash, is_readable
 
         for weight in weights:
-            digest = array_hash(weight.detach(), sys.maxsize)
-            if digest:  # FSDP2 may have freed its memory
-                hashes[weight] = digest
+            if is_readable(weight):  # FSDP2 may have freed its memory, which it can't do once NumPy has seen that
+                hashes[weight] = array_hash(weight.detach().clone(), sys.maxsize)
     return hashes
