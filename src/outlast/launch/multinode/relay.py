@@ -6,6 +6,7 @@ encrypts their connections, for the lighthouse's `Gateway`.
 
 import asyncio
 import contextlib
+import select
 import socket
 import threading
 
@@ -84,19 +85,23 @@ class Relay:
     async def _forward(self, sock: socket.socket) -> None:
         """Forward one connection in both directions until either end closes it."""
         with sock:
-            if upstream := await self._connect():  # otherwise the client retries
+            if upstream := await self._connect(sock):  # otherwise the client retries
                 with upstream:
                     self._upstreams.add(upstream)
                     await forward(sock, upstream)
                     self._upstreams.remove(upstream)
 
-    async def _connect(self) -> socket.socket | None:
-        """Connect to the lighthouse, waiting while it moves. Return None after `HOLD_S`.
+    async def _connect(self, caller: socket.socket) -> socket.socket | None:
+        """Connect to the lighthouse, waiting while it moves. Return None after `HOLD_S`, or if the caller has left.
 
         A starting group would take a connection that is accepted and closed for a server that is no lighthouse.
+        During an outage, gRPC abandons connections all the time. If those were kept, their handshakes would hold up
+        the one that counts once the lighthouse is back.
         """
         deadline = self._loop.time() + HOLD_S
-        while self._loop.time() < deadline:
+        closing = select.poll()
+        closing.register(caller, select.POLLRDHUP)
+        while self._loop.time() < deadline and not closing.poll(0):
             if target := self._target:
                 with contextlib.suppress(OSError):
                     upstream = await asyncio.wrap_future(self._threads.submit(target.open_calls, CONNECT_TIMEOUT_S))

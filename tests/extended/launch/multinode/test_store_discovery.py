@@ -111,8 +111,7 @@ def test_a_host_that_has_lost_its_link_and_its_bucket_rejoins(hosts):
     while time.time() < until:
         hosts.wait_for_commit("a", groups=1)
     hosts.cluster.plug(1, "up")
-    print("UP", time.time())
-    print("BACK", hosts.wait_for_commit("b", groups=2)["t"])
+    hosts.wait_for_commit("b", groups=2)
     hosts.finish([first, second])
 
 

@@ -13,6 +13,7 @@ from dataclasses import replace
 import pytest
 from threaded_lighthouse import ThreadedLighthouse
 
+from outlast.config import host_and_port
 from outlast.core.network import connections
 from outlast.core.network.addresses import Address, Endpoint
 from outlast.core.network.connections import Dialer, Greeting, UnreachableError, shut_down
@@ -45,6 +46,13 @@ def test_large_calls_pass_the_relay_beside_idle_and_malformed_connections(gatewa
         for text in (b"", b"\x16\x03", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n") * 30:
             cleanup.enter_context(socket.create_connection(gateway.address.endpoint.private)).sendall(text)
         assert [each.data for each in client.quorum(member, TIMEOUT_S).participants] == [member.data]
+
+
+def test_the_relay_forgets_a_connection_that_was_given_up_during_an_outage() -> None:
+    relay = Relay(port=0)
+    with socket.create_connection(host_and_port(relay.url), TIMEOUT_S) as caller:
+        caller.shutdown(socket.SHUT_WR)
+        assert caller.recv(1) == b""
 
 
 def test_another_token_and_another_run_are_rejected(gateway: GatewayClient) -> None:
