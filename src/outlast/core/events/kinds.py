@@ -157,7 +157,19 @@ class Committed(MemberHeader, PeerFields):
     """The sum of the microbatches' hashes."""
 
 
-class Commit(Committed):
+class LoopFields(TypedDict, total=False):
+    """What a commit says about the progress of a script with its own loops. Nothing may depend on these estimates."""
+
+    expected_steps: Checked[Count]
+    """The steps that the run will have if the loops run to their end, or 0. Each of the script's commits has it."""
+    left_s: Checked[Seconds]
+    epoch: Checked[Count]
+    """The pass of the outermost of several loops, counted from 1."""
+    epochs: Checked[Count]
+    """The length of that loop, or 0 if it is unknown."""
+
+
+class Commit(Committed, LoopFields):
     """The update of a synchronous step is about to be applied."""
 
     samples: Pair

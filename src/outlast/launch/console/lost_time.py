@@ -19,6 +19,7 @@ from outlast.core.events.left_out import LeftOutGroups
 from outlast.core.events.reason_codes import ReasonCode
 from outlast.core.migrations.event_reasons import reason_code
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.launch.console.loop_progress import is_from_own_loop
 from outlast.utils.messages.formatting import format_duration
 
 MIN_LOST_S = 0.1
@@ -32,6 +33,13 @@ class StepCommit(NamedTuple):
     step: int
     t: float
     members: frozenset[str]
+
+
+def members_of(commit: kinds.Committed) -> frozenset[str]:
+    """Return the members that have made a step. A script with its own loops has no quorum, and makes it alone."""
+    if is_from_own_loop(commit):
+        return frozenset([f"g{commit['group']}:{commit['life']}"])
+    return frozenset(commit.get("by") or ())
 
 
 class _Departure(NamedTuple):

@@ -9,9 +9,10 @@ from outlast.core.events.leader_losses import LeaderLosses
 from outlast.core.events.resume_checks import CheckedResume
 from outlast.core.events.skipped_updates import SkippedUpdates
 from outlast.core.events.suspect_steps import SuspectTracker
+from outlast.launch.console.loop_progress import LoopProgress
 from outlast.launch.console.lost_time import Interruptions, StepCommit
 from outlast.launch.console.phase_times import PhaseTimes
-from outlast.launch.console.throughput import StepShape
+from outlast.launch.console.throughput import StepShape, estimate_remaining_s
 
 
 class TimeAccount(NamedTuple):
@@ -28,6 +29,7 @@ class RunSummary:
         self.total_steps = 0
         """The run's number of steps, or 0 if that is unknown."""
         self._started_at = -math.inf
+        self.loops = LoopProgress()
         self.shape = StepShape()
         self.interruptions = Interruptions()
         self.left_out = self.interruptions.left_out
@@ -44,12 +46,17 @@ class RunSummary:
             self.total_steps = known_steps(event["steps"])
         elif event["kind"] == "resume_check":
             self.resume_checks.add(CheckedResume(event["t"], event["step"], event["result"], event["reason"]))
+        self.loops.add(event)
         self.shape.add(event)
         self.interruptions.add(event)
         self.phase_times.add(event)
         self.skipped_updates.add(event)
         self.leader_losses.add(event)
         self.suspect_steps.add(event)
+
+    def estimate_remaining_s(self, commits: Sequence[tuple[float, int]]) -> float | None:
+        """Return the seconds of training that are left, or None, given the times and the steps of recent commits."""
+        return self.loops.left_s if self.loops.is_known else estimate_remaining_s(commits, self.total_steps)
 
     def account_for_time(self, commits: Sequence[StepCommit], now: float | None, is_down: bool = False) -> TimeAccount:
         """Return where the time has gone, for the closing lines, `outlast status` and the dashboard alike.

@@ -21,16 +21,11 @@ from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.core.store.store_outage import StoreOutage
 from outlast.errors import EXIT_OK
 from outlast.launch.console.host_changes import HostChanges
-from outlast.launch.console.lost_time import StepCommit, is_routine_retry
+from outlast.launch.console.loop_progress import format_epoch, format_steps
+from outlast.launch.console.lost_time import StepCommit, is_routine_retry, members_of
 from outlast.launch.console.run_summary import RunSummary, TimeAccount
-from outlast.launch.console.throughput import (
-    ETA_COMMITS,
-    estimate_remaining_s,
-    format_groups,
-    format_hosts,
-    format_rate,
-)
-from outlast.utils.messages.formatting import format_duration
+from outlast.launch.console.throughput import ETA_COMMITS, format_groups, format_hosts, format_rate
+from outlast.utils.messages.formatting import format_duration, format_loss
 from outlast.utils.messages.plain_text import single_line
 
 PLAIN_INTERVAL_S = 10.0
@@ -302,7 +297,7 @@ class Progress:
         self.first_step = min(self.first_step or event["step"], event["step"])
         if event["step"] > self.committed_step:
             self.committed_step = event["step"]
-            self._keep_commit(StepCommit(event["step"], event["t"], frozenset(event.get("by") or ())))
+            self._keep_commit(StepCommit(event["step"], event["t"], members_of(event)))
         if event["step"] > self.step or not self._recent:  # every group reports the step; count it once
             self.step = max(self.step, event["step"])
             self.loss = event["loss"] if isinstance(event["loss"], float) else self.loss
@@ -384,11 +379,14 @@ class Progress:
     def line(self, now: float) -> str:
         """Return the status line at Unix time `now`."""
         tokens_s, steps_s = self.rates(now)
-        remaining_s = estimate_remaining_s([*self._step_times], self.steps)
+        remaining_s = self.summary.estimate_remaining_s([*self._step_times])
+        loops = self.summary.loops
+        steps = format_steps(self.step, self.steps, loops.expected_steps)
         parts = [
-            f"step {self.step}/{self.steps or '?'}" if self.reached else "starting: loading code, model and data",
+            f"step {steps}" if self.reached else "starting: loading code, model and data",
+            f"epoch {format_epoch(loops.epoch, loops.epochs)}" if loops.epoch else "",
             self.rounds(now),
-            f"loss {self.loss:.4f}" if self.loss is not None else "",
+            f"loss {format_loss(self.loss)}" if self.loss is not None else "",
             format_rate(*self.summary.shape.measure(tokens_s, steps_s)),
             self._format_groups() if self.reached or self.members else "",
             self._format_left_out(),

@@ -1,5 +1,6 @@
 """The dashboard's listening socket. The launcher starts the dashboard process only at the first connection."""
 
+import contextlib
 import errno
 import os
 import secrets
@@ -21,6 +22,8 @@ TOKEN_ENV = "OUTLAST_PAGE_TOKEN"
 """Environment variable that passes the access token to the dashboard process."""
 MIN_UPTIME_S = 5.0
 """A dashboard process that exits within this time of its start is not restarted."""
+LAST_UPDATE_S = 5.0
+"""For how long the launcher's exit may wait until open pages have got the run's last state."""
 
 
 def parse_address(at: str) -> tuple[str, int]:
@@ -104,8 +107,9 @@ class DashboardListener:
         env = os.environ | {TOKEN_ENV: self._token}
         try:
             with self._log.open("ab") as log:
+                streams = {"stdin": subprocess.PIPE, "stdout": log, "stderr": log}
                 self._process = start_helper(
-                    "outlast.tools.dashboard.process", *args, stdout=log, stderr=log, pass_fds=[fd], env=env
+                    "outlast.tools.dashboard.process", *args, **streams, pass_fds=[fd], env=env
                 )
             self._handle = ProcessHandle(self._process.pid)
             self._loop.watch(self._handle.fileno(), self._on_exit)
@@ -130,7 +134,7 @@ class DashboardListener:
             self._listener = None
 
     def close(self) -> None:
-        """Stop listening and kill the dashboard process."""
+        """Stop listening, and end the dashboard process. Call this after the `end` event."""
         self._close_listener()
         self._stop_process()
 
@@ -139,6 +143,8 @@ class DashboardListener:
             self._loop.unwatch(self._handle.fileno())
             self._handle.close()
         if self._process:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.communicate(timeout=LAST_UPDATE_S)  # closes its input
             self._process.kill()
             self._process.wait()
         self._process = self._handle = None

@@ -33,6 +33,7 @@ class LoopPosition:
         batch_size: The first dimension of the first tensor in its first item, if that had one.
         num_early_exits: For the outermost loop, how often the script has left an inner one that hadn't run out.
         num_yields: In a generator, how many items its caller had got when it last asked for one; see `caller_items.py`.
+        steps_before: The run's steps before its latest pass. Only `progress.py` reads it.
     """
 
     entry: int = 0
@@ -45,6 +46,7 @@ class LoopPosition:
     batch_size: int | None = None
     num_early_exits: int = 0
     num_yields: int = 0
+    steps_before: int | None = None
 
 
 class CursorListener(Protocol):

@@ -2,12 +2,19 @@
 
 import time
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from outlast.core.events import EventLog
+from outlast.config.context.loop_plan import Nest
+from outlast.core.events import EventLog, kinds
+from outlast.programs.loops.cursor import LoopPosition
+from outlast.programs.loops.header_lengths import estimate_length
+from outlast.programs.loops.progress import ProgressEstimator
+from outlast.programs.loops.trainer_plans import find_planner
 
 
 @dataclass(frozen=True)
@@ -19,6 +26,7 @@ class _Report:
     is_copied: torch.cuda.Event | torch.Event | None
     lr: float | None
     seconds: float
+    progress: kinds.LoopFields
 
 
 class StepReporter:
@@ -26,10 +34,12 @@ class StepReporter:
 
     Args:
         events: This process's event log.
+        nest: The loops that the script is about to enter.
     """
 
-    def __init__(self, events: EventLog) -> None:
+    def __init__(self, events: EventLog, nest: Nest) -> None:
         self._events = events
+        self._progress = ProgressEstimator(find_planner(nest[0].module))
         self._pending = deque[_Report]()
         self._ended_at = time.perf_counter()
 
@@ -37,15 +47,21 @@ class StepReporter:
         """Exclude the time so far from the next step's."""
         self._ended_at = time.perf_counter()
 
-    def add(self, step: int, loss: Tensor | None, lr: float | None) -> None:
-        """Report a step that has just ended, now or during a later call."""
+    def note_header(self, depth: int, header: Any) -> None:
+        """Note the value over which a loop is about to iterate."""
+        self._progress.lengths[depth] = estimate_length(header)
+
+    def add(self, step: int, loss: Tensor | None, lr: float | None, positions: Sequence[LoopPosition]) -> None:
+        """Report a step that has just ended in some open loops, now or during a later call."""
         is_copied = None
         if loss is not None and loss.is_cuda:
             stream = torch.cuda.current_stream(loss.device)
             loss = loss.to("cpu", non_blocking=True)
             is_copied = stream.record_event()
         began_at, self._ended_at = self._ended_at, time.perf_counter()
-        self._pending.append(_Report(step, loss, is_copied, lr, round(self._ended_at - began_at, 6)))
+        seconds = round(self._ended_at - began_at, 6)
+        progress = self._progress.on_step(step, positions, seconds)
+        self._pending.append(_Report(step, loss, is_copied, lr, seconds, progress))
         while self._pending and ((event := self._pending[0].is_copied) is None or event.query()):
             self._emit(self._pending.popleft())
 
@@ -75,4 +91,5 @@ class StepReporter:
             loss_hashes="0000",
             skipped=None,
             seconds=report.seconds,
+            **report.progress,
         )

@@ -124,7 +124,7 @@ class ScriptTraining:
         self.recorder = StepRecorder(objects)
         self._observer = StepObserver(scalers, self.recorder, is_manual)
         self.last_exit = LastExit(objects, lambda: self._observer.num_updates)
-        self._reporter = StepReporter(engine.events)
+        self._reporter = StepReporter(engine.events, nest)
         self._structure.log = engine.log
         program = self._tracker.program
         program.scope.packages = packages
@@ -249,6 +249,7 @@ class ScriptTraining:
             self._tracker.program.frames.release_values()
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
         self._iterators.note_header(depth, iterable)
+        self._reporter.note_header(depth, iterable)
         self._header_ids[depth] = 0 if is_shared else id(iterable)
         self._epoch_ends.on_entry(depth, estimate_length(iterable), self.cursor.positions[-1].num_passes)
         if self._batch_changes and self.cursor.is_returning:
@@ -316,6 +317,7 @@ class ScriptTraining:
         """Note that a loop begins a new pass."""
         self._checkpoint_between_passes(is_possible=False)
         self._moments.on_pass()
+        self.cursor.positions[-1].steps_before = self.step
 
     def record_moment(self) -> int:
         """Record the script's values and RNGs, and return a number for them."""
@@ -531,7 +533,7 @@ class ScriptTraining:
         self._batch_changes = None
         engine.advance()
         if engine.ranks.rank == 0:
-            self._reporter.add(engine.step, observer.loss, observer.learning_rate)
+            self._reporter.add(engine.step, observer.loss, observer.learning_rate, self.cursor.positions)
         self._examine()
         observer.clear()
         watch_warnings()

@@ -11,6 +11,7 @@ from outlast.core.events.skipped_updates import SkippedUpdates, are_most_skipped
 from outlast.core.events.suspect_steps import SuspectTracker
 from outlast.core.store.store_outage import SETTLE_S, StoreOutage, is_store_failure
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_HALTED, EXIT_OK, EXIT_STOPPED
+from outlast.launch.console.loop_progress import LoopProgress
 from outlast.utils.messages.formatting import format_duration
 
 MAX_NONFINITE_STEPS = 5
@@ -85,6 +86,7 @@ class AlertRules:
         self._suspect_hosts = set[str]()
         self._step = 0
         self._steps = 0
+        self._loops = LoopProgress()
         self._checkpoint_step = 0
         self._num_nonfinite = 0
         self._last_nonfinite_step = 0
@@ -108,6 +110,7 @@ class AlertRules:
             self._begin_training(training)
         if training == self._training:
             self._skipped_updates.add(event)
+            self._loops.add(event)
         yield from self._track_left_out(event)
         match event["kind"]:
             case "start" | "commit" if training < self._training:
@@ -223,9 +226,8 @@ class AlertRules:
         ]
         reasons = self._skipped_updates.reasons(self._step)
         num_steps = self._step - self._first_step + 1
-        text = "; ".join(
-            filter(None, [f"{outcome}, {self._progress()}", describe_skipped(reasons, num_steps), *suspects])
-        )
+        progress = f"at step {self._step}" if done and not known_steps(self._steps) else self._progress()
+        text = "; ".join(filter(None, [f"{outcome}, {progress}", describe_skipped(reasons, num_steps), *suspects]))
         needs_you = not done or bool(suspects) or are_most_skipped(len(reasons), num_steps)
         return self._message("finished" if done else "failed", text, needs_you, self._step)
 
@@ -271,7 +273,14 @@ class AlertRules:
                 yield from self._resolve_problem("excluded", f"{group or 'the group'} contributes again", group)
 
     def _progress(self) -> str:
-        return f"at step {self._step} of {known_steps(self._steps) or '?'}"
+        loops = self._loops
+        total = f"about {loops.expected_steps}" if loops.expected_steps else known_steps(self._steps) or "?"
+        text = f"at step {self._step} of {total}"
+        if loops.epoch:
+            text += f", in epoch {loops.epoch} of {loops.epochs or '?'}"
+        if loops.left_s:
+            text += f", with about {format_duration(loops.left_s)} of training left"
+        return text
 
     def _open_problem(self, cause: str, text: str, marker: float, subject: str = "") -> Iterator[Alert]:
         if cause + subject not in self._open:

@@ -12,12 +12,15 @@ import numpy as np
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.records import Committed
 from outlast.core.events.launch_ends import CLEAN_EXITS
+from outlast.launch.console.throughput import STALL_FACTOR
+from outlast.tools.alerts.rules import MAX_NONFINITE_STEPS
 from outlast.tools.dashboard import timeline
 from outlast.tools.dashboard.incidents import NEAR_S, SETTLED_S, TimedIncident, incidents_between
 from outlast.tools.dashboard.run_model import DisruptionKey, RunFollower, RunState
-from outlast.tools.dashboard.status import display_end_time, run_status
+from outlast.tools.dashboard.status import OWN_LOOP_PAUSE_S, display_end_time, run_status
 from outlast.tools.dashboard.step_series import Column, downsample
 from outlast.tools.plot import smooth
+from outlast.utils.messages.formatting import format_loss
 
 MAX_POINTS = 600
 """The maximum number of points in a curve."""
@@ -66,12 +69,13 @@ class RunView:
             disruptions = [d for d in state.disruptions if edges[0] <= d.t <= edges[-1]]
             steps = state.steps
             newest = [(d, steps.time_before(d.t, 3), _recovered_at(state, d)) for d in disruptions[-MAX_INCIDENTS:]]
-            stalls = [stall for stall in _unexplained_stalls(state) if edges[0] <= stall["t"] <= edges[-1]]
+            others = [*_unexplained_stalls(state), *_nonfinite_losses(state, out["now"]["step"])]
+            others = [each for each in others if edges[0] <= each["t"] <= edges[-1]]
             if self._num_incarnations != len(state.timeline.incarnations):  # another site's events may have arrived
                 self._num_incarnations = len(state.timeline.incarnations)
                 self._settled = {}
-        incidents = sorted([*self._incidents(state, newest, now), *stalls], key=lambda incident: incident["t"])
-        return out | {"troubles": len(disruptions) + len(stalls), "incidents": incidents[-MAX_INCIDENTS:]}
+        incidents = sorted([*self._incidents(state, newest, now), *others], key=lambda incident: incident["t"])
+        return out | {"troubles": len(disruptions) + len(others), "incidents": incidents[-MAX_INCIDENTS:]}
 
     def status_update(self) -> dict[str, Any]:
         """Return only the run's current status, without chart data, for when there are no new events."""
@@ -135,9 +139,22 @@ def _recovered_at(state: RunState, disruption: Disruption) -> float:
 def _unexplained_stalls(state: RunState) -> Iterator[dict[str, Any]]:
     """Yield an incident for each stall without a disruption or an evaluation, as when the only host was frozen."""
     causes = sorted([*state.evaluations.times, *(d.t for d in state.disruptions)])
-    for step, began, ended in state.steps.stalls():
+    stalls = state.steps.stalls()
+    if state.summary.loops.is_known:  # an evaluation looks like a stall there, but it is short or it recurs
+        lengths = sorted(ended - began for _, began, ended in stalls)
+        limit_s = max([OWN_LOOP_PAUSE_S, *(STALL_FACTOR * second_longest for second_longest in lengths[-2:-1])])
+        stalls = [(step, began, ended) for step, began, ended in stalls if ended - began > limit_s]
+    for step, began, ended in stalls:
         if bisect_left(causes, began) == bisect_left(causes, ended):
             yield {"kind": "stall", "group": None, "step": step, "t": began, "gap_s": ended - began}
+
+
+def _nonfinite_losses(state: RunState, last_step: int) -> Iterator[dict[str, Any]]:
+    """Yield an incident for each stretch of steps without a finite loss, if it is long or lasts until `last_step`."""
+    for first, last in state.steps.nonfinite_spans(last_step):
+        if last == last_step or last - first + 1 >= MAX_NONFINITE_STEPS:
+            t = float(state.steps.column("t", np.array(first)))
+            yield {"kind": "nonfinite", "group": None, "step": first, "t": t}
 
 
 def build_curves(state: RunState, steps: Column, max_points: int = MAX_POINTS) -> dict[str, Any]:
@@ -155,6 +172,7 @@ def build_curves(state: RunState, steps: Column, max_points: int = MAX_POINTS) -
     return {
         "loss": loss,
         "smooth": _smooth(loss[1]),
+        "step_losses": [format_loss(each) for each in state.steps.column("loss", np.array(loss[0], int)).tolist()],
         "validation": [list(x) for x in zip(*losses[::-stride][::-1], strict=True)] or [[], []],
         "validation_name": loss_name,
         "lr": [*(lr := downsample(steps, state.steps.column("lr", steps), max_points)[:2]), lr[1]],

@@ -12,6 +12,7 @@ from outlast.core.checkpoint.sync.download import cached_run_dir
 from outlast.core.events import event_files
 from outlast.core.store.event_sync import source_of
 from outlast.errors import EXIT_OK, ConfigError, DataError
+from outlast.launch.console.loop_progress import format_epoch, format_steps
 from outlast.launch.console.lost_time import format_lost_time
 from outlast.launch.console.screen import Screen
 from outlast.launch.console.throughput import format_groups, format_hosts, format_rate
@@ -21,7 +22,7 @@ from outlast.tools.dashboard.run_model import POLL_INTERVAL_S, RunFollower
 from outlast.tools.dashboard.server import DashboardApp, serve
 from outlast.tools.dashboard.status import describe_at_risk, run_status
 from outlast.utils.messages.cli_args import Parser
-from outlast.utils.messages.formatting import format_duration, join_some
+from outlast.utils.messages.formatting import format_duration, format_loss, join_some
 
 
 class StatusLine:
@@ -43,14 +44,16 @@ class StatusLine:
         self._steps_at_risk = status["at_risk"]["steps"]
         age_s = status["step_age_s"]
         at_risk = describe_at_risk(status["at_risk"])
+        steps = format_steps(status["step"], status["steps"], status["expected_steps"])
         parts = [
             f"[training {status['training']}]" if status["training"] > 1 else "",
             f"reading: {self._run.fraction_read:.0%}" if self._run.fraction_read < 1 else status["state"],
-            f"step {status['step']}/{status['steps'] or '?'}" if status["step"] or status["steps"] else "",
+            f"step {steps}" if status["step"] or status["steps"] else "",
+            f"epoch {format_epoch(status['epoch'], status['epochs'])}" if status["epoch"] else "",
             f"({format_duration(age_s)} ago)" if age_s is not None else "",
             _format_checkpoint(status["save"], status["step"]),
             f"at risk: {at_risk}" if at_risk else "",
-            f"loss {status['loss']:.4f}" if status["loss"] is not None else "",
+            f"loss {status['loss_text']}" if status["loss_text"] else "",
             _format_evaluations(status["evaluation"], status["best"]),
             format_rate(status["rate"] or 0.0, status["rate_unit"]),
             format_groups(len(members), status["max_groups"]) if has_groups else "",
@@ -86,10 +89,11 @@ def _format_evaluations(latest: Mapping[str, Any] | None, best: Mapping[str, Any
     """Format the latest evaluation and the best one, or return "" if there has been none."""
     if not latest:
         return ""
-    text = f"{latest['name']} not finite" if latest["value"] is None else f"{latest['name']} {latest['value']:.4f}"
+    value = "not finite" if latest["value"] is None else format_loss(latest["value"])
+    text = f"{latest['name']} {value}"
     if best:
         label = "best" if best["name"] == latest["name"] else f"best {best['name']}"
-        text += f" ({label} {best['value']:.4f} at step {best['step']})"
+        text += f" ({label} {format_loss(best['value'])} at step {best['step']})"
     return text
 
 

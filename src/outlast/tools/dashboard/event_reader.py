@@ -43,6 +43,13 @@ class EventChunkReader:
         self._training = training
         self._offsets: dict[Path, int] = {}
 
+    def has_lost_events(self) -> bool:
+        """Return whether a file that was read has been deleted or shortened, as when another run takes its place."""
+        try:
+            return any(file.stat().st_size < offset for file, offset in self._offsets.items())
+        except OSError as e:
+            return isinstance(e, FileNotFoundError)
+
     def read(self) -> Iterator[tuple[str, list[bytes], float]]:
         """Yield the lines appended to the run's event files since the last call, in chunks.
 

@@ -6,6 +6,7 @@ To watch a store alone, RUN is a directory in the cache, and all hosts are other
 import itertools
 import os
 import re
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from outlast.config.store_urls import check_store, training_location
@@ -20,10 +21,15 @@ _CHUNK = re.compile(r"events/(\w+\.[\w-]+)\.([0-9]{8,})\.jsonl")
 
 def download_new_events(run_dir: Path, store: str = "") -> str:
     """Update the copies from a store, by default one that the latest launch shares. Return a notice if that fails."""
+    is_cache = bool(store)
     try:
         if store := store or newest_event(event_files(run_dir, "launch"), "launch").get("store", ""):
             check_store("checkpoint.store", store)
-            _extend_copies(RemoteFS(store), run_dir)
+            remote = RemoteFS(store)
+            sizes = stored_chunks(remote)
+            if is_cache and _stale_copies(run_dir, sizes):
+                remove_stale_copies(run_dir, store)
+            _extend_copies(remote, sizes, run_dir)
     except Exception as e:  # each driver has its own types
         return f"can't read the events in {store}, and keeps trying: {describe_error(e)}"
     return ""
@@ -43,17 +49,20 @@ def download_trainings(run_dir: Path, store: str, first: int) -> str:
 def remove_stale_copies(run_dir: Path, store: str) -> None:
     """Delete the copies from a run that a store no longer has. Raise `StorageError` if the store can't be read."""
     with explain_read_errors(store):
-        sources = {source_of(Path(name)) for name in stored_chunks(RemoteFS(store))}
-    for file in event_files(run_dir, directory=DIRECTORY):
-        if file.stem not in sources:
-            file.unlink(missing_ok=True)
+        chunks = stored_chunks(RemoteFS(store))
+    for file in _stale_copies(run_dir, chunks):
+        file.unlink(missing_ok=True)
     for copies in run_dir.glob("trainings/*"):
         remove_stale_copies(copies, f"{store}/{copies.relative_to(run_dir)}")
 
 
-def _extend_copies(store: RemoteFS, run_dir: Path) -> None:
+def _stale_copies(run_dir: Path, chunks: Iterable[str]) -> list[Path]:
+    sources = {source_of(Path(name)) for name in chunks}
+    return [file for file in event_files(run_dir, directory=DIRECTORY) if file.stem not in sources]
+
+
+def _extend_copies(store: RemoteFS, sizes: Mapping[str, int], run_dir: Path) -> None:
     (run_dir / DIRECTORY).mkdir(parents=True, exist_ok=True)
-    sizes = stored_chunks(store)
     for source, start, name in sorted((m[1], int(m[2]), m[0]) for m in map(_CHUNK.fullmatch, sizes) if m):
         file = run_dir / DIRECTORY / f"{source}.jsonl"
         num_copied = file.stat().st_size if file.exists() else 0

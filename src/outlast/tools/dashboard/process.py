@@ -1,15 +1,18 @@
 """The dashboard process of a launch. It starts on the first connection and exits with the launcher.
 
 Usage: python -m outlast.tools.dashboard.process PARENT_PID LISTENING_SOCKET RUN
+
+The launcher closes its standard input after the `end` event, so that open pages get to see how the launch has ended.
 """
 
 import os
 import socket
 import sys
+import threading
 from pathlib import Path
 
 from outlast.core.store.client.driver_isolation import allowing_drivers
-from outlast.launch.helpers.dashboard import TOKEN_ENV
+from outlast.launch.helpers.dashboard import LAST_UPDATE_S, TOKEN_ENV
 from outlast.utils.processes.parent_death import die_with_parent
 
 
@@ -20,7 +23,10 @@ def main(args: list[str]) -> None:
     from outlast.tools.dashboard.server import DashboardApp, serve
 
     with socket.socket(fileno=int(args[1])) as listener, allowing_drivers():
-        serve(DashboardApp(Path(args[2]), os.environ.pop(TOKEN_ENV, "")), listener).serve_forever()
+        app = DashboardApp(Path(args[2]), os.environ.pop(TOKEN_ENV, ""))
+        threading.Thread(target=serve(app, listener).serve_forever, name="page", daemon=True).start()
+        sys.stdin.read()
+        app.end(LAST_UPDATE_S)
 
 
 if __name__ == "__main__":

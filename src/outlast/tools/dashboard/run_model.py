@@ -12,7 +12,7 @@ from typing import Any, cast
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.labels import Labels
 from outlast.config.store_urls import training_location
-from outlast.core.events import SCRIPT_TRAINER, is_silent, kinds, parse_events
+from outlast.core.events import SCRIPT_TRAINER, SILENCE_S, is_silent, kinds, parse_events
 from outlast.core.events.checks import (
     EventChecker,
     count_microbatches,
@@ -23,6 +23,7 @@ from outlast.core.events.checks import (
     string,
 )
 from outlast.core.events.launch_ends import Attempt, LaunchEnd, deciding_end
+from outlast.core.run_dir.run_lock import find_lock_holders
 from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.core.store.stop_request import StopRequest, read_stop_request
 from outlast.core.store.store_outage import is_store_failure
@@ -101,6 +102,8 @@ class RunState:
         """The reason of each `died` event, by its group and its time."""
         self.stop_request: StopRequest | None = None
         """The stop that `outlast stop` has requested, while it is in force."""
+        self.is_locked = False
+        """Whether a process holds the run's directory, which shows that the run is alive even without events."""
         self.is_script = False
         """Whether a user's program has trained the run."""
         self.disruptions: list[Disruption] = []
@@ -213,6 +216,7 @@ class RunState:
         if not known:
             self.steps.put(event["step"], attempt, event["t"], event, counts)
             self.summary.phase_times.add(event)
+            self.summary.loops.add(event)
         if incarnation and incarnation.group in counts:
             incarnation.training_since = min(incarnation.training_since, event["t"])
         if "round" in event:
@@ -282,6 +286,12 @@ class RunState:
         if self.num_trainings == 1:  # otherwise the marker doesn't say which training it follows
             self.finished_step = read_finished_step(self._checkpoints.address, steps, self._checkpoints.rollbacks())
 
+    def check_lock(self, run_dir: Path) -> None:
+        """Update `is_locked`, if the run may be in an evaluation that it doesn't report."""
+        is_quiet = self.summary.loops.is_known and time.time() > self.last_event_at + SILENCE_S
+        with contextlib.suppress(OSError):  # the run is being deleted
+            self.is_locked = is_quiet and bool(find_lock_holders(run_dir))
+
     @property
     def attempts(self) -> list[Attempt]:
         """The run's launches, and its groups that have run without a launcher."""
@@ -337,12 +347,20 @@ class RunFollower:
         self.state = RunState(store, training or count_trainings(run_dir))
         self.lock = threading.Lock()
         """Held while `state` is read or updated."""
-        self.version = 0
-        """Incremented after each update."""
+        self.version = time.time_ns() // 1000
+        """Incremented after each update. A page that has outlived its server must not find its number in the next."""
+        self._read_at = -math.inf
+        """The monotonic time up to which all events have been read."""
         self.fraction_read = 0.0
         """The fraction of the existing events that has been loaded."""
         for target in (self._follow, self._download):
             threading.Thread(target=target, name=f"follow {run_dir.name}", daemon=True).start()
+
+    def catch_up(self, timeout_s: float) -> None:
+        """Wait until the events that have been written so far are read."""
+        called_at = time.monotonic()
+        while self._read_at < called_at and time.monotonic() < called_at + timeout_s:
+            time.sleep(POLL_INTERVAL_S / 10)
 
     def _download(self) -> None:
         store = self.state.store
@@ -352,6 +370,7 @@ class RunFollower:
             else:  # several sites make only one training
                 error = other_sites.download_new_events(self.run_dir)
             state = self._select_training()
+            state.check_lock(self.run_dir)
             state.download_error = error
             state.downloaded_at = state.downloaded_at if error else time.time()
             with contextlib.suppress(Exception):  # each driver has its own types; the next download reports it
@@ -378,6 +397,12 @@ class RunFollower:
         """Add new events to a state until it is replaced."""
         reader = EventChunkReader(self.run_dir, state.training)
         while self._select_training() is state:
+            began_at = time.monotonic()
+            if reader.has_lost_events():
+                with self.lock:
+                    self.state = RunState(state.store, self._training or count_trainings(self.run_dir))
+                    self.fraction_read = 0.0
+                return
             for source, lines, fraction in reader.read():
                 with self.lock:
                     state.add_lines(source, lines)
@@ -386,4 +411,5 @@ class RunFollower:
             if self.fraction_read < 1.0 and self.state is state:
                 self.fraction_read = 1.0
                 self.version += 1
+            self._read_at = began_at
             time.sleep(POLL_INTERVAL_S)

@@ -9,9 +9,12 @@ import hmac
 import importlib.util
 import ipaddress
 import json
+import re
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -25,6 +28,8 @@ from outlast.tools.dashboard.run_model import RunFollower
 
 STATIC = Path(__file__).parent / "static"
 COOKIE = "outlast"
+END_REQUEST_S = 60.0
+"""For how long a request for `/end` is held, before the page has to repeat it."""
 HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data: blob:; connect-src 'self'; "
@@ -43,6 +48,18 @@ def chart_library() -> Path:
     return Path(found.origin).parent / "package_data" / "plotly.min.js"
 
 
+@cache
+def _page() -> bytes:
+    """Return the page's HTML.
+
+    Plotly adds an inline style for maps, which the content security policy blocks, unless an element has that style's
+    id. The id is a hash that depends on Plotly's version.
+    """
+    ids = re.findall(rb'getElementById\("([0-9a-f]{64})"\)', chart_library().read_bytes())
+    elements = b"".join(b'<template id="%b"></template>\n' % each for each in ids)
+    return (STATIC / "page.html").read_bytes().replace(b"</head>", elements + b"</head>")
+
+
 class DashboardApp:
     """The WSGI application for a run's dashboard, which can also overlay runs in sibling directories.
 
@@ -59,7 +76,10 @@ class DashboardApp:
         self._views = {run_dir.name: RunView(self.run)}
         self._training_views: dict[int, RunView] = {}
         self._lock = threading.Lock()
-        self._files = {"/": STATIC / "page.html", "/plotly.js": chart_library()}
+        self._is_ending = threading.Event()
+        self._waiting_pages = set[Response]()
+        """The responses to `/end` that haven't been sent."""
+        self._files = {"/plotly.js": chart_library()}
         self._files |= {f"/{file.name}": file for file in STATIC.iterdir() if file.suffix != ".html"}
 
     def __call__(self, environ: Any, start_response: Any) -> Iterable[bytes]:
@@ -67,6 +87,15 @@ class DashboardApp:
         response = self._authorize(request) or self._dispatch(request)
         response.headers.extend(HEADERS)
         return response(environ, start_response)
+
+    def end(self, timeout_s: float) -> None:
+        """Send the run's last state to each open page, before the server exits."""
+        deadline = time.monotonic() + timeout_s
+        if self._waiting_pages:
+            self.run.catch_up(timeout_s / 2)
+        self._is_ending.set()
+        while self._waiting_pages and time.monotonic() < deadline:
+            time.sleep(0.01)
 
     def _authorize(self, request: Request) -> Response | None:
         """Return an error or redirect response, or None if the request is authorized."""
@@ -86,21 +115,29 @@ class DashboardApp:
         return Response("the dashboard requires a token: open the full URL that outlast printed\n", 403)
 
     def _dispatch(self, request: Request) -> Response:
+        if request.path == "/":
+            return Response(_page(), mimetype="text/html")
         if file := self._files.get(request.path):
             return send_file(file, request.environ, max_age=3600 if request.path == "/plotly.js" else 0)
         handler: Callable[[Request], Any] | None = {
             "/runs": lambda _: self.sibling_runs(),
             "/view": self._view,
+            "/end": self._last_view,
             "/steps": self._steps,
             "/prompts": self._prompts,
         }.get(request.path)
         if handler is None:
             return Response("not found\n", 404)
+        response = Response(mimetype="application/json", headers={"Cache-Control": "no-store"})
+        if request.path == "/end":
+            self._waiting_pages.add(response)
+            response.call_on_close(lambda: self._waiting_pages.discard(response))
         try:
-            body = json.dumps(handler(request), allow_nan=False, separators=(",", ":"))
+            response.data = json.dumps(handler(request), allow_nan=False, separators=(",", ":"))
         except (KeyError, ValueError) as e:
+            self._waiting_pages.discard(response)
             return Response(f"{e}\n", 404)
-        return Response(body, mimetype="application/json", headers={"Cache-Control": "no-store"})
+        return response
 
     def sibling_runs(self) -> list[str]:
         """Return the names of the other runs in the same parent directory, newest first."""
@@ -110,9 +147,13 @@ class DashboardApp:
     def _view(self, request: Request) -> Mapping[str, Any]:
         step_range = StepRange(request.args.get("first", 0, int), request.args.get("last", 0, int))
         view = self._view_of(request)
-        if request.args.get("version", -1, int) == view.run.version:
-            return view.status_update()
-        return view.full_update(step_range)
+        is_last = self._is_ending.is_set()
+        is_current = request.args.get("version", -1, int) == view.run.version
+        return (view.status_update() if is_current else view.full_update(step_range)) | {"is_last": is_last}
+
+    def _last_view(self, request: Request) -> Mapping[str, Any] | None:
+        """Wait for the server's end. A page can't poll for that, because browsers slow down a hidden tab's timers."""
+        return self._view(request) if self._is_ending.wait(END_REQUEST_S) else None
 
     def _steps(self, request: Request) -> tuple[int, int]:
         return self._view_of(request).steps_between(float(request.args["since"]), float(request.args["until"]))

@@ -14,13 +14,14 @@ from outlast.core.events.launch_ends import is_finished, last_failure
 from outlast.core.events.resume_checks import describe_resumes
 from outlast.core.events.skipped_updates import describe_skipped
 from outlast.core.store.store_outage import SILENT_S
+from outlast.errors import EXIT_OK
 from outlast.launch.console.run_summary import TimeAccount
 from outlast.launch.console.screen import round_status
-from outlast.launch.console.throughput import ETA_COMMITS, estimate_remaining_s
+from outlast.launch.console.throughput import ETA_COMMITS
 from outlast.tools.dashboard.run_model import Event, RunState
 from outlast.tools.dashboard.step_series import Column
 from outlast.tools.dashboard.timeline import STATES, GroupTimeline
-from outlast.utils.messages.formatting import format_duration, pluralize
+from outlast.utils.messages.formatting import format_duration, format_loss, pluralize
 
 WINDOW_S = 20.0
 """The window for rates. It is short enough that a loss of groups is visible."""
@@ -28,6 +29,8 @@ MIN_WAITING_S = 3.0
 """The minimum time without a commit before a run is shown as waiting."""
 MIN_WAITING_STEPS = 4.0
 """The same minimum, in typical step times. Both must have passed."""
+OWN_LOOP_PAUSE_S = 600.0
+"""A script with its own loops doesn't report its evaluations, so a shorter time without a commit is never a stall."""
 DEAD_S = 120.0
 """A run without `alive` events is presumed dead after this long without events, and at least ten step times."""
 LEFT_OUT_SILENT_S = 300.0
@@ -79,7 +82,9 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     tokens_s, steps_s = _rates(run, steps, times, step_s, judged_at if running else step_at)
     rate, rate_unit = summary.shape.measure(tokens_s, steps_s)
     last_commits = list(zip(times[-ETA_COMMITS:].tolist(), steps[-ETA_COMMITS:].tolist(), strict=True))
-    left_s = estimate_remaining_s(last_commits, summary.total_steps) if running and step < summary.total_steps else None
+    has_steps_left = running and state != "finishing" and not 0 < summary.total_steps <= step
+    left_s = summary.estimate_remaining_s(last_commits) if has_steps_left else None
+    is_trained = state in ("finishing", "finished")  # perhaps before its planned step
 
     groups = group_states(run.timeline, judged_at) if running else {}
     members = _current_members(run, groups)
@@ -87,7 +92,6 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     is_fault_tolerant = "quorum" in run.newest
     max_groups = summary.shape.max_groups if is_fault_tolerant else 0
     account = _account_for_time(run, state, now)
-    loss = _last_finite_loss(run, steps)
     rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
     skipped = summary.skipped_updates.reasons(step)
     failure = last_failure(run.launchers.ends)
@@ -100,8 +104,11 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "stalled_s": judged_at - step_at if state == "waiting" and step else None,
         "step": step,
         "step_age_s": max(0.0, now - step_at) if step else None,
-        "steps": step if state == "finished" else summary.total_steps,  # a run may end before its planned step
-        "loss": loss,
+        "steps": step if is_trained else summary.total_steps,
+        "expected_steps": 0 if is_trained else summary.loops.expected_steps,
+        "epoch": summary.loops.epoch,
+        "epochs": summary.loops.epochs,
+        **_loss_status(run, steps),
         "evaluation": run.evaluations.latest(step),
         "best": run.evaluations.best(step),
         **run.labels._asdict(),
@@ -214,11 +221,17 @@ def _unreported_s(run: RunState, state: str, step: int, now: float) -> float:
     return HEARTBEAT_S if state == "silent" else max(0.0, now - run.last_event_at)
 
 
-def _last_finite_loss(run: RunState, steps: Column) -> float | None:
-    """Return the last finite loss among those of `steps`, or None."""
-    losses = run.steps.column("loss", steps)
-    finite_losses = losses[np.isfinite(losses)]
-    return _number(finite_losses[-1]) if len(finite_losses) else None
+def _loss_status(run: RunState, steps: Column) -> dict[str, Any]:
+    """Return the last loss of some steps as a number, unless JSON lacks that, and as text, with any warning."""
+    steps = run.steps.with_loss(steps)
+    if not len(steps):
+        return {"loss": None, "loss_text": "", "loss_warning": ""}
+    loss = float(run.steps.column("loss", steps)[-1])
+    warning = ""
+    if not math.isfinite(loss):
+        first, _ = run.steps.nonfinite_spans(int(steps[-1]))[-1]
+        warning = f"the loss has been NaN or infinite since step {first}"
+    return {"loss": _number(loss), "loss_text": format_loss(loss), "loss_warning": warning}
 
 
 def _describe_damage(run: RunState) -> str:
@@ -302,7 +315,10 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
             return "preempted", "no host is training; to resume, launch the run again"
         return end.state, end.reason
     silent = now - run.last_event_at
-    if run.summary.total_steps and step >= run.summary.total_steps:
+    loops = run.summary.loops
+    if run.is_locked:  # its launcher runs, and would end a hang
+        silent = 0.0
+    if 0 < run.summary.total_steps <= step or (loops.is_known and _has_left_loops(run, step_at)):
         reason = "all steps are trained, but no host has reported the end of the program"
         return "silent" if all_lost or silent > DEAD_S else "finishing", reason
     outage = run.newest.get("bucket")
@@ -312,14 +328,24 @@ def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, 
         return "silent", "no host reports any more: all were lost, or can't reach the store"
     if silent > max(DEAD_S, 10 * step_s):
         return "silent", "no recent events: the run was killed, or all of its processes hang"
-    if set(group_states(run.timeline, now).values()) == {"spare"}:
+    states = set(group_states(run.timeline, now).values())
+    if states == {"spare"}:
         return "waiting", "the groups of this host are left out, and other hosts make the steps"
     if not step or step_at < run.last_launch_at:
         return "starting", "the groups are starting up"
     commit_s = float(np.median(np.diff(times[-50:]))) if len(times := _recent_steps(run)[1]) > 1 else step_s
-    if now - step_at < max(MIN_WAITING_S, MIN_WAITING_STEPS * commit_s):  # a round has many steps
+    usual_s = max(MIN_WAITING_S, MIN_WAITING_STEPS * commit_s)  # a round has many steps
+    if loops.is_known and "training" in states:
+        usual_s = max(usual_s, OWN_LOOP_PAUSE_S, 2 * loops.longest_step_s)
+    if now - step_at < usual_s:
         return "training", ""
     return "waiting", _waiting_reason(run, now, step_at)
+
+
+def _has_left_loops(run: RunState, step_at: float) -> bool:
+    """Return whether a group of the latest launch has completed its training since the Unix time of the last step."""
+    since = max(step_at, run.last_launch_at)
+    return any(x.exit and x.exit.code == EXIT_OK and x.exit.t >= since for x in run.timeline.incarnations.values())
 
 
 def _waiting_reason(run: RunState, now: float, since: float) -> str:

@@ -2,11 +2,12 @@
 
 import math
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
-from outlast.launch.console.lost_time import StepCommit
+from outlast.core.events import kinds
+from outlast.launch.console.lost_time import StepCommit, members_of
 from outlast.launch.console.throughput import STALL_FACTOR
 
 Column = np.ndarray[Any, np.dtype[Any]]
@@ -55,7 +56,7 @@ class StepSeries:
         return first_times[step] <= t < times[step] < NO_TIME
 
     def put(self, step: int, attempt: int, t: float, metrics: Mapping[str, Any], counts: Mapping[int, int]) -> None:
-        """Store a committed step's metrics. Those that are missing, None or out of range are stored as NaN."""
+        """Store a committed step's metrics. A missing one is stored as NaN, and a huge one as infinity."""
         size = len(self._columns["t"])
         if step >= size:
             extra = max(step + 1, min(2 * size, MAX_STEPS + 1)) - size
@@ -66,15 +67,14 @@ class StepSeries:
             self._counts = {group: np.pad(column, (0, extra)) for group, column in self._counts.items()}
         if t < self._columns["first_t"][step]:
             self._columns["first_t"][step] = t
-            members = frozenset(metrics.get("by") or ())
+            members = members_of(cast("kinds.Committed", metrics))
             self._columns["first_members"][step] = self._member_sets.setdefault(members, len(self._member_sets))
         if t < self._columns["t"][step] < NO_TIME:  # the step was redone later
             return
         self._columns["t"][step] = t
         self._columns["attempt"][step] = attempt
         for name in _METRICS:
-            value = metrics.get(name)
-            self._columns[name][step] = math.nan if value is None or abs(value) > _MAX_FLOAT32 else value
+            self._columns[name][step] = _as_float32(metrics.get(name))
         for column in self._counts.values():
             column[step] = 0  # an earlier attempt at this step may have had other groups
         for group, count in counts.items():
@@ -129,6 +129,17 @@ class StepSeries:
         is_stall &= self.column("seconds", steps[1:]) >= MIN_STALL_S  # or else only two hosts' clocks differ
         return [(int(steps[i + 1]), float(times[i]), float(times[i + 1])) for i in np.flatnonzero(is_stall)]
 
+    def with_loss(self, steps: Column) -> Column:
+        """Return those of some steps that have a loss, which may be NaN. A step without targets has none."""
+        return steps[(self.column("tokens", steps) > 0) | np.isfinite(self.column("loss", steps))]
+
+    def nonfinite_spans(self, last_step: int) -> list[tuple[int, int]]:
+        """Return the first and the last step of each stretch whose losses are NaN or infinite, up to a step."""
+        steps = self.with_loss(self.between(1, last_step))
+        is_nonfinite = np.pad(~np.isfinite(self.column("loss", steps)), 1)
+        edges = np.flatnonzero(is_nonfinite[1:] != is_nonfinite[:-1])
+        return list(zip(steps[edges[::2]].tolist(), steps[edges[1::2] - 1].tolist(), strict=True))
+
     def commits_around_changes(self, retried_steps: Collection[int]) -> list[StepCommit]:
         """Return the first commits of the first and last step, and of those around a retry or a change of members."""
         steps = self._steps_with_first_commit()
@@ -179,6 +190,12 @@ class StepSeries:
         total = sum(counts.values(), np.zeros(len(first)))
         total[total == 0] = math.nan
         return {group: count / total for group, count in counts.items()}
+
+
+def _as_float32(value: float | None) -> float:
+    if value is None:
+        return math.nan
+    return math.copysign(math.inf, value) if abs(value) > _MAX_FLOAT32 else value
 
 
 def downsample(steps: Column, values: Column, max_points: int, weights: Column | None = None) -> list[list[float]]:

@@ -1,7 +1,7 @@
 """Loads the dashboard's model of a run once, from the few events that its current state depends on.
 
 A long run has gigabytes of events. Of each chunk, only the last few of each kind, the skipped updates and the
-commits around a failure are parsed. A cache keeps those, so a chunk is downloaded only once.
+commits around a failure or a NaN are parsed. A cache keeps those, so a chunk is downloaded only once.
 """
 
 import contextlib
@@ -25,6 +25,7 @@ from outlast.utils.files.atomic_fs import write_atomic
 
 KEPT_OF_EACH_KIND = 10
 _ALWAYS_KEPT = (b"retry", b"died", b"leave", b"left_out", b"taken_back")
+_NONFINITE_LOSS = re.compile(rb'"loss":(?:NaN|-?Infinity)')
 _KIND = re.compile(rb'"kind":"(?:(checkpoint)"[^\n]*?"action":")?(\w+)"')
 
 
@@ -57,6 +58,8 @@ def read_status(location: RunLocation, is_brief: bool = False) -> tuple[RunState
     if state.store:
         with explain_read_errors(location.address):
             state.list_checkpoints()
+    if location.is_run_dir:
+        state.check_lock(Path(location.address))
     state.downloaded_at = time.time()
     return state, run_status(state, state.downloaded_at, location.address)
 
@@ -66,16 +69,22 @@ def excerpt_of(events: bytes) -> bytes:
     latest = defaultdict[tuple[bytes, bytes], deque[int]](lambda: deque(maxlen=KEPT_OF_EACH_KIND))
     events = events[: events.rfind(b"\n") + 1]
     offsets = list[int]()
-    members = None
+    traits = None
+    num_commits = 0
     for match in _KIND.finditer(events):
         recent = latest[match[1], match[2]]
         if match[2] in _ALWAYS_KEPT:
             offsets.append(match.start())
-            members = None
+            traits = None
         elif match[2] == b"commit":
-            previous, members = members, MEMBER.findall(events, match.start(), events.index(b"\n", match.start()))
-            if members != previous:
+            line = events[match.start() : events.index(b"\n", match.start())]
+            previous, traits = traits, (MEMBER.findall(line), bool(_NONFINITE_LOSS.search(line)))
+            if traits != previous:
                 offsets += [recent[-1] if recent else match.start(), match.start()]
+            # The time lost to a restart is measured up to a commit soon after the steps that were repeated.
+            num_commits += 1
+            if num_commits.bit_count() == 1:
+                offsets.append(match.start())
         recent.append(match.start())
     offsets += [offset for kept in latest.values() for offset in kept]
     offsets += [match.start() for match in re.finditer(re.escape(SKIPPED_MARKER), events)]

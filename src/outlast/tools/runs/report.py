@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from outlast.errors import EXIT_HALTED, EXIT_OK
+from outlast.launch.console.loop_progress import format_epoch, format_steps
 from outlast.launch.console.lost_time import format_lost_time
 from outlast.launch.console.throughput import format_rate
 from outlast.tools.dashboard.status import describe_at_risk
@@ -104,6 +105,9 @@ def _summary(location: RunLocation, status: Mapping[str, Any]) -> dict[str, Any]
         "training": status["training"],
         "step": status["step"],
         "steps": status["steps"] or None,
+        "expected_steps": status["expected_steps"] or None,
+        "epoch": status["epoch"] or None,
+        "epochs": status["epochs"] or None,
         "last_seen_s": round(max(0.0, status["now"] - status["heard"]), 1) if status["heard"] else None,
         "bytes": sum(location.files.values()),
         "rate": status["rate"] if status["state"] in ("training", "waiting") else None,
@@ -116,6 +120,7 @@ def _details(status: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields that only `outlast status` reports."""
     return {
         "loss": status["loss"],
+        "is_loss_nonfinite": bool(status["loss_warning"]),
         "checkpoint_step": status["save"]["step"] if status["save"] else 0,
         "at_risk": status["at_risk"],
         "hosts": status["live_hosts"],
@@ -132,7 +137,7 @@ def _details(status: Mapping[str, Any]) -> dict[str, Any]:
 
 def _format_step(run: Mapping[str, Any]) -> str:
     training = f" in training {run['training']}" if run["training"] > 1 else ""
-    return f"{run['step']}/{run['steps'] or '?'}{training}"
+    return format_steps(run["step"], run["steps"] or 0, run["expected_steps"] or 0) + training
 
 
 def _list_row(run: Mapping[str, Any]) -> tuple[str, ...]:
@@ -142,7 +147,7 @@ def _list_row(run: Mapping[str, Any]) -> tuple[str, ...]:
 
 def _format_pace(run: Mapping[str, Any]) -> tuple[str, str]:
     """Return a run's speed and the time that it still needs, each of which is "" if it is unknown."""
-    time_left = "" if run["left_s"] is None else format_duration(run["left_s"])
+    time_left = "" if run["left_s"] is None else f"about {format_duration(run['left_s'])}"
     return format_rate(run["rate"] or 0.0, run["rate_unit"]), time_left
 
 
@@ -162,10 +167,12 @@ def _status_rows(location: RunLocation, status: Mapping[str, Any]) -> Iterator[t
         yield "stop", status["stop"]
     if (failure := status["last_failure"]) and status["state"] != "failed":
         yield "last failure", f"at {format_time(failure['t'])}, exit code {failure['code']}: {failure['reason']}"
-    yield "step", _format_step(summary)
+    yield "step", _format_step(summary) + (", if the loops run to their end" if status["expected_steps"] else "")
+    if status["epoch"]:
+        yield "epoch", format_epoch(status["epoch"], status["epochs"])
     yield from (row for row in zip(("speed", "time left"), _format_pace(summary), strict=True) if row[1])
-    if status["loss"] is not None:
-        yield "loss", f"{status['loss']:.4f}"
+    if status["loss_text"]:
+        yield "loss", status["loss_text"]
     if status["skipped"]:
         yield "skipped", status["skipped"]
     if status["resumes"]:
@@ -184,7 +191,8 @@ def _status_rows(location: RunLocation, status: Mapping[str, Any]) -> Iterator[t
     if lost_time := format_lost_time(status["lost_s"] or 0.0):
         yield "time lost", f"about {lost_time}, to failures"
     yield "last seen", _format_last_seen(summary)
-    for warning in filter(None, (*status["suspect"], *status["lost_with_leader"], status["damaged"])):
+    warnings = (status["loss_warning"], *status["suspect"], *status["lost_with_leader"], status["damaged"])
+    for warning in filter(None, warnings):
         yield "warning", warning
     if status["state"] == "failed":
         yield "to see the log", f"outlast logs {shlex.quote(location.address)}"

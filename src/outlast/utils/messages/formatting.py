@@ -29,6 +29,13 @@ def format_bytes(num_bytes: int) -> str:
     return f"{num_bytes} B"
 
 
+def format_loss(loss: float) -> str:
+    """Format a loss with four decimals, or with an exponent where those would hide it: `0.1138`, `3.97e-06`, `NaN`."""
+    if math.isnan(loss):
+        return "NaN"
+    return f"{loss:.4f}" if not loss or 1e-3 <= abs(loss) < 1e6 else f"{loss:.2e}"
+
+
 def format_time(unix_time: float) -> str:
     """Format a Unix time in UTC, which reads the same on all hosts."""
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_time))

@@ -1,9 +1,8 @@
 // Polls the server, renders the responses, and handles zooming and run comparison.
 import { overlayColor, curves, groups, legend } from "./figures.js";
-import { incidents, make, now, texts } from "./status_panels.js";
+import { $, incidents, make, now, texts } from "./status_panels.js";
 
 const POLL_INTERVAL_MS = 1000;
-const $ = (id) => document.getElementById(id);
 
 const training = new URLSearchParams(location.search).get("training") ?? 0; // 0 follows the latest
 const requested = { first: 0, last: 0, newest: 0 }; // 0 leaves a bound open; `newest` follows that many latest steps
@@ -25,6 +24,15 @@ async function poll() {
   const number = ++lastRequest;
   const response = await fetchJson("view", stale || view.read < 1 ? part() : { ...part(), version: view.version });
   if (number !== lastRequest) return; // a newer request has superseded this one
+  receive(response);
+}
+
+function receive(response) {
+  notify(response.is_last ? "The launcher has exited. To explore the run, use `outlast watch RUN`." : "");
+  render({ ...response, isStale: response.is_last });
+}
+
+function render(response) {
   view = { ...view, ...response };
   now(view);
   incidents(view);
@@ -64,12 +72,14 @@ function zoomTo(first, last) {
 
 function refresh() {
   stale = true;
-  return Promise.all([poll(), ...[...others.keys()].map(loadOverlay)]).then(draw, showError);
+  return Promise.all([poll(), ...[...others.values()].map((other) => loadOverlay(other))]).then(draw, showError);
 }
 
-async function loadOverlay(name) {
-  const response = await fetchJson("view", { run: name, ...part() });
-  if (others.has(name)) others.get(name).view = response;
+// Returns whether the run has new data, which it has if it isn't at the given version.
+async function loadOverlay(other, version = -1) {
+  const response = await fetchJson("view", { run: other.name, ...part(), version });
+  if ("curves" in response) other.view = response;
+  return "curves" in response;
 }
 
 // Zooming with the mouse, keys and buttons ----------------------------------------------------------
@@ -150,17 +160,36 @@ $("samples-at").addEventListener("input", (event) => {
 // Polling -------------------------------------------------------------------------------------------
 
 function showError(error) {
-  $("why").hidden = false;
-  $("why").textContent = error instanceof TypeError
-    ? "Lost the connection to the server; showing the last known state. If the launcher has exited, run `outlast watch RUN` to view the run again."
-    : `Dashboard error: ${error.message}`;
+  if (!(error instanceof TypeError)) notify(`Dashboard error: ${error.message}`);
+  else if (!view?.isStale) {
+    notify("Lost the connection to the server; showing the last known state. If the launcher has exited, run `outlast watch RUN` to view the run again.");
+    if (view) render({ isStale: true });
+  }
+}
+
+function notify(text) {
+  $("connection").hidden = !text;
+  $("connection").textContent = text;
+}
+
+// A launcher answers this request as it exits, even if the page is hidden and doesn't poll.
+async function awaitEnd() {
+  try {
+    let last = null;
+    while (!last) last = await fetchJson("end", part());
+    lastRequest++;
+    receive(last);
+  } catch {
+    // The next poll reports the error.
+  }
+  setTimeout(awaitEnd, POLL_INTERVAL_MS); // the same command may start a new server
 }
 
 async function tick() {
   try {
     if (!document.hidden || !view) {
       await poll();
-      for (const other of others.values()) if (!other.view || other.view.read < 1) { await loadOverlay(other.name); show(); }
+      for (const other of others.values()) if (await loadOverlay(other, other.view?.version)) draw();
     }
   } catch (error) {
     showError(error);
@@ -172,3 +201,4 @@ legend();
 $("library").addEventListener("load", draw);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => view && show());
 tick();
+awaitEnd();

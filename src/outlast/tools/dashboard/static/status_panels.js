@@ -4,8 +4,10 @@
 const KINDS = {
   kill: "killed (injected fault)", crash: "died", stop: "paused (injected fault)", join: "joined", leave: "left",
   lighthouse: "lighthouse lost", lost: "dropped out", bucket: "lost the bucket", "failed attempt": "step retried",
-  rollback: "rolled back", stall: "no step, for no recorded reason",
+  rollback: "rolled back", stall: "no step, for no recorded reason", nonfinite: "the loss became NaN or infinite",
 };
+
+export const $ = (id) => document.getElementById(id);
 
 export const make = (tag, text = "", name = "") => {
   const node = document.createElement(tag);
@@ -14,15 +16,40 @@ export const make = (tag, text = "", name = "") => {
   return node;
 };
 
+const keyOf = (node) => node.dataset?.key ?? node.nodeName;
+
+// Gives an element new contents, but keeps the nodes that stay the same, because replacing one clears the selection.
+function update(parent, ...contents) {
+  const nodes = contents.map((each) => typeof each === "string" ? new Text(each) : each);
+  const keys = new Set(nodes.map(keyOf));
+  for (const old of [...parent.childNodes]) if (!keys.has(keyOf(old))) old.remove();
+  nodes.forEach((node, index) => {
+    const old = parent.childNodes[index];
+    if (!old || keyOf(old) !== keyOf(node)) parent.insertBefore(node, old ?? null);
+    else if (old.isEqualNode(node)) return;
+    else if (old instanceof Text) old.data = node.data;
+    else {
+      old.className = node.className;
+      update(old, ...node.childNodes);
+    }
+  });
+  while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
+}
+
+// As `format_loss` in Python.
+export const lossText = (value) =>
+  !value || (Math.abs(value) >= 1e-3 && Math.abs(value) < 1e6) ? value.toFixed(4) : value.toExponential(2).replace(/(?<=e.)\d$/, "0$&");
+
 export const short = (value) =>
   value == null ? "–" : value.toLocaleString("en", { notation: value >= 1e5 ? "compact" : "standard", maximumSignificantDigits: 4 });
 
 export const seconds = (s) => {
   if (s == null) return "–";
   if (s < 9.95) return `${s.toFixed(s < 1 ? 2 : 1)} s`;
-  const [h, m] = [Math.floor(s / 3600), Math.floor(s / 60) % 60];
+  const whole = Math.round(s);
+  const [h, m] = [Math.floor(whole / 3600), Math.floor(whole / 60) % 60];
   if (h >= 48) return `${Math.round(h / 24)} days`;
-  return h ? `${h} h ${m} min` : m ? `${m} min ${Math.round(s) % 60} s` : `${Math.round(s)} s`;
+  return h ? `${h} h ${m} min` : m ? `${m} min ${whole % 60} s` : `${whole} s`;
 };
 
 const clock = (t, withDay) =>
@@ -53,6 +80,7 @@ function trainingLinks({ training, trainings }) {
 
 function tile(name, value, below = "") {
   const out = make("div"), dd = make("dd");
+  out.dataset.key = name;
   dd.append(value);
   if (below) dd.append(make("small", below));
   out.append(make("dt", name), dd);
@@ -73,35 +101,49 @@ function dots({ groups, hosts, spares }) {
   return out;
 }
 
+function progress(view) {
+  const n = view.now, count = (number) => number.toLocaleString("en");
+  const total = n.steps || n.expected_steps;
+  $("progress").hidden = !total;
+  $("progress").max = total || 1;
+  $("progress").value = n.step;
+  const step = `step ${count(n.step)}` + (total ? ` of ${n.steps ? "" : "about "}${count(total)}` : "");
+  const epoch = n.epoch ? `, epoch ${count(n.epoch)}` + (n.epochs ? ` of ${count(n.epochs)}` : "") : "";
+  update($("step"), step + epoch);
+  $("step").title = n.expected_steps ? "Estimated from the lengths of the script's loops, which it may leave earlier" : "";
+  const left = n.left_s != null && !view.isStale ? `about ${seconds(n.left_s)} left` : "";
+  update($("left"), view.read < 1 ? `loading events: ${Math.floor(100 * view.read)} %` : left);
+}
+
+// `view.isStale` says that the server is gone, so that a run which was in progress may be in any state by now.
 export function now(view) {
-  const n = view.now, $ = (id) => document.getElementById(id);
+  const n = view.now;
   const running = ["training", "waiting", "starting", "finishing", "stopping"].includes(n.state);
-  document.title = `${n.step}/${n.steps || "?"} · ${view.name}`;
-  $("name").textContent = view.name;
+  const state = running && view.isStale ? "disconnected" : n.state;
+  const total = n.steps || (n.expected_steps ? `~${n.expected_steps}` : "?");
+  document.title = `${state === "training" ? "" : `${state} · `}${n.step}/${total} · ${view.name}`;
+  update($("name"), view.name);
   trainingLinks(n);
   const since = n.now - n.heard;
-  $("state").className = `state ${n.state}`;
-  $("state").textContent = n.state + (running || !n.heard ? "" : ` ${since < 86400 ? seconds(since) + " ago" : clock(n.heard, true)}`);
-  $("progress").max = n.steps || 1;
-  $("progress").value = n.step;
-  $("step").textContent = `step ${n.step.toLocaleString("en")} of ${n.steps ? n.steps.toLocaleString("en") : "?"}`;
-  $("left").textContent = view.read < 1 ? `loading events: ${Math.floor(100 * view.read)} %` : n.left_s != null && n.step < n.steps ? `${seconds(n.left_s)} left` : "";
-  $("why").hidden = !n.why || n.state === "training" || n.state === "finished";
-  $("why").textContent = (n.stalled_s != null ? `Training has been stalled for ${seconds(n.stalled_s)}: ` : "") + n.why;
-  // Replacing unchanged text would clear the selection of someone who is copying the command.
+  const when = view.isStale || since >= 86400 ? clock(n.heard, true) : `${seconds(since)} ago`;
+  $("state").className = `state ${state}`;
+  update($("state"), running || !n.heard ? state : `${state} ${when}`);
+  progress(view);
+  $("why").hidden = !n.why || ["training", "finished", "disconnected"].includes(state);
+  update($("why"), n.stalled_s != null ? `Training has been stalled for ${seconds(n.stalled_s)}: ` : "", n.why);
   const failure = n.state !== "failed" && n.last_failure;
   const warnings = [
-    ...[...n.suspect, ...n.lost_with_leader].map((text) => `Warning: ${text}`),
+    ...[n.loss_warning, ...n.suspect, ...n.lost_with_leader].filter(Boolean).map((text) => `Warning: ${text}`),
     ...n.left_out.map((each) => each.reason),
     failure && `A launch failed on ${clock(failure.t, true)} with exit code ${failure.code}: ${failure.reason}`,
     n.skipped,
     n.stop,
   ].filter(Boolean);
-  if ($("suspect").textContent !== warnings.join("")) $("suspect").replaceChildren(...warnings.map((text) => make("p", text, "why")));
+  update($("suspect"), ...warnings.map((text) => make("p", text, "why")));
   $("damaged").hidden = !n.damaged;
-  $("damaged").textContent = n.damaged && `The dashboard ${n.damaged}`;
+  update($("damaged"), n.damaged && `The dashboard ${n.damaged}`);
   $("time-spent").hidden = !n.time_spent;
-  $("time-spent").textContent = `Time spent: ${n.time_spent}`;
+  update($("time-spent"), `Time spent: ${n.time_spent}`);
   $("loss-unit").textContent = n.loss_unit;
   $("speed-unit").textContent = `${n.rate_unit} per second`;
 
@@ -109,12 +151,12 @@ export function now(view) {
   const groups = Object.fromEntries(Object.entries(n.groups).filter(([name, state]) =>
     state !== "gone" || !n.hosts[name] || n.live_hosts.includes(n.hosts[name])));
   const alive = Object.values(groups).filter((state) => !["gone", "paused"].includes(state)).length;
-  const tiles = [tile("Loss", n.loss == null ? "–" : n.loss.toFixed(4))];
+  const tiles = [tile("Loss", n.loss_text || "–")];
   if (n.evaluation) {
     const { name, step, value } = n.evaluation;
-    tiles.push(tile("Evaluation", value?.toFixed(4) ?? "not finite", `${name} at step ${step.toLocaleString("en")}`));
+    tiles.push(tile("Evaluation", value == null ? "not finite" : lossText(value), `${name} at step ${step.toLocaleString("en")}`));
   }
-  if (n.best) tiles.push(tile("Best step", n.best.step.toLocaleString("en"), `${n.best.name} ${n.best.value.toFixed(4)}`));
+  if (n.best) tiles.push(tile("Best step", n.best.step.toLocaleString("en"), `${n.best.name} ${lossText(n.best.value)}`));
   tiles.push(tile(running ? "Throughput" : "Final throughput", short(n.rate), `${n.rate_unit} per second`));
   if (running) {
     const more = n.max_groups - Math.max(alive, n.members.length); // a store may lack a member's events
@@ -124,20 +166,22 @@ export function now(view) {
     tiles.push(tile(`Round ${n.rounds.round}`, `${Math.round(100 * n.rounds.computing)} % of time computing`,
       `${(n.rounds.sent_bytes / 1e6).toFixed(2)} MB sent per group; fragment ${n.rounds.fragment}`));
   }
-  if (n.step_age_s != null) tiles.push(tile("Last step", `${seconds(n.step_age_s)} ago`));
+  if (n.step_age_s != null) tiles.push(tile("Last step", view.isStale ? clock(n.now - n.step_age_s) : `${seconds(n.step_age_s)} ago`));
   if (n.lost_s != null) tiles.push(tile("Lost to failures", n.lost_s ? seconds(n.lost_s) : "none"));
   tiles.push(n.save?.step ? tile("Latest checkpoint", `step ${n.save.step.toLocaleString("en")}`, n.save.failed ? `a later checkpoint failed: ${n.save.failed}` : n.save.path)
     : tile("Latest checkpoint", "none yet"));
   if (n.state !== "finished") tiles.push(tile("Work at risk", seconds(n.at_risk.seconds + n.at_risk.unreported_s), `steps without a checkpoint: ${n.at_risk.steps.toLocaleString("en")}${n.at_risk.unreported_s ? " or more" : ""}`));
   if (n.save?.store_failed) tiles.push(tile("Checkpoint store", "uploads failing", n.save.store_failed));
-  $("now").replaceChildren(...tiles);
+  update($("now"), ...tiles);
 }
 
 export function incidents(view) {
   const days = view.incidents.length && view.incidents.at(-1).t - view.incidents[0].t > 80000;
+  const hasEnded = view.isStale || ["failed", "stopped", "finished"].includes(view.now.state);
   const rows = view.incidents.toReversed().map((i) => {
     const row = make("tr");
-    const isOngoing = i.gap_s == null && i.step > view.now.step && view.now.step_age_s != null;
+    row.dataset.key = `${i.t} ${i.kind} ${i.group}`;
+    const isOngoing = !hasEnded && i.gap_s == null && i.step > view.now.step && view.now.step_age_s != null;
     const stall = isOngoing ? `${seconds(view.now.step_age_s)} so far` : seconds(i.gap_s);
     const cells = [clock(i.t, days), i.step.toLocaleString("en"), incident(i) + (i.error ? `: ${i.error}` : ""), stall, seconds(i.heal_s), i.redone_units ?? "–"];
     row.append(...cells.map((text) => make("td", text)));
@@ -145,8 +189,9 @@ export function incidents(view) {
   });
   const none = make("tr"), cell = make("td", "No incidents in this range.");
   cell.colSpan = 6;
+  none.dataset.key = "none";
   none.append(cell);
-  document.getElementById("incidents").replaceChildren(...(rows.length ? rows : [none]));
+  update($("incidents"), ...(rows.length ? rows : [none]));
   const more = view.troubles > 50 ? `the last 50 of ${view.troubles.toLocaleString("en")}; zoom in for others` : "";
   document.getElementById("incidents-count").textContent = more;
 }
