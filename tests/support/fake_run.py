@@ -1,12 +1,13 @@
 """Synthetic event logs, for testing code that reads events."""
 
 import json
+import time
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from outlast.core.events import to_ranges
+from outlast.core.events import OPEN_ENDED_STEPS, SCRIPT_TRAINER, to_ranges
 from outlast.core.replication.protocol.leases import LeaseTable
 
 Event = dict[str, Any]
@@ -218,6 +219,48 @@ class FakeRounds(FakeRun):
             self.train()
             self.commit_round()
         return self
+
+
+class FakeLoop(FakeRun):
+    """A launched script with its own loops, of ten epochs with ten steps of 1 s. It began `age_s` seconds ago."""
+
+    def __init__(self, age_s: float = 0.0, num_started: int = 0) -> None:
+        super().__init__(units=1, steps=OPEN_ENDED_STEPS, plain=True)
+        self.t = self.committed_at = time.time() - age_s
+        self.num_started = num_started
+        self.num_written = 0
+        self.emit("launch", host="first")
+
+    def resume(self, step: int = 0, host: str = "first") -> "FakeLoop":
+        self.step = step
+        self.start(0, step=step)
+        self.events[-1] |= {"trainer": SCRIPT_TRAINER, "host": host}
+        self.committed_at = self.t
+        return self
+
+    def train(self, to: int, loss: float | None = None, validation_s: float = 0.0) -> "FakeLoop":
+        for self.step in range(self.step + 1, to + 1):  # noqa: B020
+            self.t += 1
+            fields: Event = {"loss": 5.0 / self.step if loss is None else loss, "lr": 0.01, "grad_norm": None}
+            fields |= {"tokens": 1, "samples": [self.step - 1, self.step], "units": 1, "skipped": None}
+            fields |= {"expected_steps": 100, "left_s": 100 - self.step, "epoch": (self.step + 9) // 10, "epochs": 10}
+            self.emit("commit", 0, step=self.step, seconds=self.t - self.committed_at, **fields)
+            self.committed_at = self.t
+            if self.step % 10 == 0:
+                self.t += validation_s
+        return self
+
+    def fail(self, error: str) -> "FakeLoop":
+        self.emit("exit", 0, code=1, step=self.step, reason=error)
+        self.emit("died", group=0, pid=self.num_started, code=1, restart_in=None, reason=error)
+        self.emit("end", code=1, reason=f"the group keeps failing: {error}")
+        return self
+
+    def write(self, run_dir: Path) -> Path:
+        """Append the events that haven't been written yet."""
+        write_run(run_dir, self.events[self.num_written :])
+        self.num_written = len(self.events)
+        return run_dir
 
 
 def killed_rounds() -> list[Event]:

@@ -1,14 +1,15 @@
 """Tests of the dashboard in a real browser, on live and finished runs."""
 
+# ruff: noqa: F811 (tests take the imported fixtures as parameters)
+
 import os
 import re
 import signal
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from browser import CHROMIUM, DRIVER, SKIP_REASON, browser, emulate_phone
+from browser import CHROMIUM, DRIVER, SKIP_REASON, emulate_phone, is_drawn, page, text  # noqa: F401
 from cases import in_full
 from fake_run import FakeRounds, FakeRun, with_trainer, write_run
 from runs import TrainerLaunch, eventually
@@ -21,23 +22,6 @@ from outlast.tools.dashboard.server import DashboardApp, serve
 pytestmark = pytest.mark.skipif(not (CHROMIUM and DRIVER), reason=SKIP_REASON)
 
 MARKUP = "<script>document.title='owned'</script><img src=x onerror=alert(1)>"
-
-
-@pytest.fixture(scope="module")
-def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chrome]:
-    """Share one browser among the tests, because it takes seconds to start."""
-    with browser(tmp_path_factory.mktemp("profile")) as driver:
-        yield driver
-
-
-def text(page: Chrome, selector: str) -> str:
-    """Return the visible text of the element that matches a CSS selector."""
-    return str(page.execute_script("return document.querySelector(arguments[0]).innerText", selector))
-
-
-def is_drawn(page: Chrome) -> bool:
-    """Return whether the charts have been rendered."""
-    return bool(page.execute_script("return document.querySelectorAll('.chart .main-svg').length >= 4"))
 
 
 @pytest.mark.timing
@@ -59,7 +43,8 @@ def test_a_live_run_shows_a_kill_and_the_recovery(page: Chrome, tmp_path: Path) 
     assert "owned" not in page.title
     os.kill(run.pid, signal.SIGTERM)
     run.end_in_order(143)
-    eventually(lambda: "outlast watch" in text(page, "#why"), "the dashboard reports the lost connection")
+    eventually(lambda: text(page, "#state").startswith("stopped"), "the dashboard shows the end")
+    assert "The launcher has exited" in text(page, "#connection")
 
 
 @pytest.mark.parametrize("is_program", [False, *in_full(True)])
@@ -127,6 +112,6 @@ def test_a_finished_run_can_be_zoomed_and_compared(page: Chrome, tmp_path: Path)
     assert page.execute_script("return getComputedStyle(document.body).backgroundColor") == "rgb(15, 19, 22)"
     page.find_element(By.CSS_SELECTOR, "summary").click()
     eventually(lambda: page.find_elements(By.CSS_SELECTOR, "#others input"), "the other run")[0].click()
-    eventually(lambda: "second" in text(page, "#loss"), "the other run is overlaid")
+    eventually(lambda: "second" in text(page, "#loss-legend"), "the other run is overlaid")
     server.shutdown()
     listener.close()

@@ -9,6 +9,7 @@ has the plain script's bits. It only adds checkpoints, in four stages:
    `runtime.py`. Files, line numbers and all other code stay as they are.
 3. **Follow them** (`cursor.py`). A step ends when a loop of the nest asks for its next item after an update.
    `training.py` then commits the step on the engine, which decides whether a checkpoint is due.
+   `step_reports.py` emits its events, with the estimates of `progress.py`.
 4. **Resume** (`cursor.py` again). The script runs from its top. Each loop skips to its stored position, and the code
    between two loops runs again, with the values that it first had and the checkpoint's weights. Its output is muted,
    and its files are temporary. At the innermost loop, the whole state is restored, and `verification.py` compares the

@@ -301,8 +301,8 @@ def group_states(lanes: GroupTimeline, now: float) -> dict[str, str]:
 
 def _state(run: RunState, now: float, step: int, step_at: float, step_s: float, all_lost: bool) -> tuple[str, str]:
     """Return the run's state as one word, such as "training", and an explanation, given its latest step and time."""
-    if run.store and not run.last_event_at:
-        return "starting", f"no events in {run.store} yet"
+    if not run.last_event_at:
+        return "starting", f"no events in {run.store or 'the run directory'} yet"
     if run.training < run.num_trainings:
         return "finished", ""
     is_reporting = bool(run.launchers.reporting(run.downloaded_at))
