@@ -38,6 +38,7 @@ def browser(profile: Path) -> Iterator[Chrome]:
     assert CHROMIUM and DRIVER
     options = Options()
     options.binary_location = CHROMIUM
+    options.page_load_strategy = "eager"  # the tests wait for the charts themselves, as far as they need them
     quiet = ("disable-background-networking", "disable-component-update", "disable-sync", "disable-quic")
     for flag in ("headless", "disable-gpu", "no-first-run", *quiet, f"user-data-dir={profile}", "window-size=1280,900"):
         options.add_argument(f"--{flag}")
