@@ -57,7 +57,7 @@ def show(page: Chrome) -> Iterator[Show]:
         running.enter_context(listener)
         running.callback(server.shutdown)
         page.get(address)
-        eventually(lambda: is_drawn(page) and "reading" not in text(page, "#state"), "the charts")
+        eventually(lambda: text(page, "#state") not in ("", "reading"), "the run's state")
         return running.close
 
     page.get("about:blank")
@@ -67,6 +67,15 @@ def show(page: Chrome) -> Iterator[Show]:
         page.get("about:blank")
     page.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
     page.execute_cdp_cmd("Emulation.setTouchEmulationEnabled", {"enabled": False})
+
+
+@pytest.fixture
+def without_charts(page: Chrome) -> Iterator[None]:
+    """Keep the page from loading Plotly, which takes most of a test's time."""
+    page.execute_cdp_cmd("Network.enable", {})
+    page.execute_cdp_cmd("Network.setBlockedURLs", {"urls": ["*/plotly.js"]})
+    yield
+    page.execute_cdp_cmd("Network.setBlockedURLs", {"urls": []})
 
 
 def wait_for(page: Chrome, selector: str, expected: str) -> None:
@@ -83,7 +92,7 @@ def box(page: Chrome, selector: str) -> dict[str, float]:
 
 def last_steps(page: Chrome) -> dict[str, int]:
     """Return the last step of each curve of the loss."""
-    curves = "document.getElementById('loss').data.filter(c => c.name && c.x.length)"
+    curves = "(document.getElementById('loss').data ?? []).filter(c => c.name && c.x.length)"
     return dict(page.execute_script(f"return {curves}.map(c => [c.name, c.x.at(-1)])"))
 
 
@@ -100,6 +109,7 @@ def wait_for_refreshes(page: Chrome) -> None:
 def test_a_night_of_training(page: Chrome, show: Show, tmp_path: Path) -> None:
     run = FakeLoop(age_s=110)
     end_server = show(run.write(tmp_path))
+    eventually(lambda: is_drawn(page), "the charts")
     assert not labels(page, ".xtick, .ytick") and not page.find_element(By.ID, "progress").is_displayed()
 
     run.resume().train(2).write(tmp_path)
@@ -133,6 +143,7 @@ def test_hovering_shows_the_loss_of_that_step(page: Chrome, show: Show, tmp_path
     show(
         FakeLoop(age_s=2000).resume().train(900, loss=1.0).train(1100, loss=2e-5).train(2000, loss=1.0).write(tmp_path)
     )
+    eventually(lambda: is_drawn(page), "the charts")
     ActionChains(page).move_to_element(page.find_element(By.CSS_SELECTOR, "#loss .nsewdrag")).perform()
     tooltip = eventually(lambda: " ".join(labels(page, "#loss .hoverlayer text")), "the tooltip")
     assert re.fullmatch(r"(99\d|1,00\d) loss : 2\.00e-05 \(smoothed: \S+\)", tooltip), tooltip
@@ -140,6 +151,7 @@ def test_hovering_shows_the_loss_of_that_step(page: Chrome, show: Show, tmp_path
     assert page.execute_async_script(script) == ["2 min 0 s", "1 h 0 min"]
 
 
+@pytest.mark.usefixtures("without_charts")
 def test_an_exception_wraps_and_stays_selected(page: Chrome, show: Show, tmp_path: Path) -> None:
     run = FakeLoop(age_s=15).resume().train(5)
     run.emit("died", group=0, pid=1, code=1, restart_in=0.0, reason=ERROR)
@@ -181,6 +193,7 @@ def test_a_compared_run_is_followed_and_a_replaced_one_is_forgotten(page: Chrome
     eventually(lambda: last_steps(page) == {name: 20, "loss": 5}, "only the new run's steps")
 
 
+@pytest.mark.usefixtures("without_charts")
 def test_a_run_in_a_bucket_is_watched(page: Chrome, bucket: str, tmp_path: Path) -> None:
     store = f"{bucket}/{tmp_path.name}"
     run = FakeLoop(age_s=30).resume().train(25)
@@ -191,15 +204,18 @@ def test_a_run_in_a_bucket_is_watched(page: Chrome, bucket: str, tmp_path: Path)
     wait_for(page, "#step", "step 25 of about 100, epoch 3 of 10")
 
     upload_events(run.train(28).fail(ERROR).write(tmp_path / "host"), store)
+    wait_for(page, "#incidents", ERROR)
     wait_for(page, "#why", ERROR)
     assert text(page, "#state").startswith("failed") and "step 28 " in text(page, "#step")
 
     fsspec.filesystem("s3").rm(store, recursive=True)
     upload_events(FakeLoop(age_s=5, num_started=1).resume().train(5).write(tmp_path / "next"), store)
-    eventually(lambda: is_drawn(page) and last_steps(page) == {"loss": 5}, "only the new run's steps")
+    wait_for(page, "#step", "step 5 ")
+    wait_for(page, "#incidents", "No incidents")
 
 
 @pytest.mark.parametrize(("ending", "state"), [("", "finished"), *in_release(("raise KeyError('typo')", "failed"))])
+@pytest.mark.usefixtures("without_charts")
 def test_a_hidden_page_sees_how_its_launch_ends(
     page: Chrome, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str, state: str
 ) -> None:
