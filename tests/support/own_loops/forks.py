@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import torch._dynamo  # noqa: F401 (the first optimizer imports it, which takes each fork a second)
 
@@ -29,6 +29,7 @@ from outlast.programs.loops.probes import Probes
 from outlast.programs.loops.runtime import LoopRuntime
 from outlast.programs.state.tracking.ownership import is_listed
 from outlast.programs.state.tracking.program import TrackedProgram
+from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.processes.forking import fork
 from outlast.utils.user_program import Program
@@ -84,7 +85,6 @@ class Script:
     Attributes:
         expected: What the plain script passes to `finish`.
         plain_output: What it prints.
-        plan: Its loops.
         hidden: The variables that the tracker overlooks in later processes, without knowing that it does.
         is_checked: Whether those processes check their resumes.
     """
@@ -102,7 +102,17 @@ class Script:
         self.is_checked = True
         found = self._fork(directory / "found", _find_nest)
         assert found.code == 0, found.output
-        self.plan = LoopPlan.from_dict(json.loads((directory / "found" / "plan").read_text()))
+        self._plan_file = directory / "found" / "plan"
+
+    @property
+    def plan(self) -> LoopPlan:
+        """The script's loops."""
+        return LoopPlan.from_dict(json.loads(self._plan_file.read_text()))
+
+    def _start_with(self, plan: LoopPlan) -> NoReturn:
+        with own_writes():
+            self._plan_file.write_text(json.dumps(asdict(plan)))
+        os._exit(_STARTS_AGAIN)
 
     def edit(self, text: str) -> None:
         """Replace the script."""
@@ -132,7 +142,7 @@ class Script:
                 _hide(self.hidden)
             launch_context.start_again = lambda: os._exit(_STARTS_AGAIN)
             stack.enter_context((loaders := LoaderPositions()).installed())
-            runtime = LoopRuntime(self.plan, loaders, Probes((), lambda _: None))
+            runtime = LoopRuntime(self.plan, loaders, Probes((), lambda _: None), self._start_with)
             stack.enter_context(instrumenting(self.plan.nests, runtime, reject))
 
         outcome = self._fork(self.cwd, prepare)

@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from outlast.config.context.launch_context import launch_context
 from outlast.config.sources.script_options import allow_change_option
 
+OWN_RESUME_REMEDY = "To run it without checkpoints, with restarts and stored files, pass --own-resume"
+
 
 def option(name: str, value: int | list[str]) -> str:
     """Return how to pass an argument of `outlast.run` or `survive`, such as `check=False`."""

@@ -24,6 +24,7 @@ from typing import Any
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.rank_plan import RankPlan
+from outlast.config.context.remedies import OWN_RESUME_REMEDY
 from outlast.config.settings import with_values
 from outlast.core.parallel import first_line
 from outlast.core.parallel.determinism import nondeterminism_message
@@ -50,7 +51,6 @@ from outlast.launch.rank.rank_setup import (
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.child_processes import prepare_children
 from outlast.launch.rank.unmodified.output_watch import watch_outputs
-from outlast.launch.rank.unmodified.plain_loop import OWN_RESUME_REMEDY
 from outlast.launch.rank.unmodified.supervision import has_started, prepare_own_resume, prepare_script
 from outlast.launch.rank.unmodified.torchft_scripts import describe_missing_variable
 from outlast.programs.effects.diverted_writes import diverting_writes

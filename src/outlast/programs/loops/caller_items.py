@@ -3,6 +3,8 @@
 Such a loop is the generator's *caller*. It belongs to the nest, but for the cursor its whole execution is one pass, in
 which the generator's loops run. A resume doesn't repeat its body. Its header may count the items, though, as
 `enumerate` does. So the generator first yields a stand-in for each earlier item, which the caller discards.
+
+The updates, and further loops of the nest, may also be in the caller's body; see `header_generators.py`.
 """
 
 import itertools
@@ -15,6 +17,11 @@ _PASSING_WRAPPERS = (enumerate, zip, itertools.chain, itertools.islice)
 """The built-in iterators that pass an item on without using it."""
 
 
+def passes_items_on(items: Iterator[Any]) -> bool:
+    """Return whether all wrappers in an iterator pass their items on without using them."""
+    return all(type(part) in _PASSING_WRAPPERS or not wrapped_by(part) for part in parts_of(items))
+
+
 class CallerItems:
     """Iterates over the value of a caller's header.
 
@@ -24,7 +31,7 @@ class CallerItems:
 
     def __init__(self, iterable: Iterable[Any]) -> None:
         self._items = iter(iterable)
-        self._accepts_stand_ins = all(type(p) in _PASSING_WRAPPERS or not wrapped_by(p) for p in parts_of(self._items))
+        self._accepts_stand_ins = passes_items_on(self._items)
         self._is_waiting = False
         self._is_stand_in = False
         self.count = 0

@@ -194,6 +194,16 @@ class LoopFinder:
         return [*{loop.site: loop for loop in nest}.values()]  # a recursive function has the same loop several times
 
 
+def open_loops_of(frame: FrameType) -> list[FoundLoop]:
+    """Return the loops that are open in one frame, outermost first."""
+    return _open_loops([_call_of(frame)])
+
+
+def _call_of(frame: FrameType) -> _Call:
+    operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return _Call(id(frame), frame.f_code, _module_of(frame), frame.f_lineno or 0, operation)
+
+
 def _stack() -> list[_Call]:
     """Return the calling thread's frames below the script's start, outermost first, except for torch's and ours."""
     calls = list[_Call]()
@@ -201,8 +211,7 @@ def _stack() -> list[_Call]:
     while frame and frame.f_code is not Program.run.__code__:
         module = _module_of(frame)
         if module.partition(".")[0] not in ("torch", "outlast") or module.startswith("outlast.examples."):
-            operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-            calls.append(_Call(id(frame), frame.f_code, module, frame.f_lineno or 0, operation))
+            calls.append(_call_of(frame))
         frame = frame.f_back
     return calls[::-1]
 

@@ -13,10 +13,13 @@ from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, Self
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan, LoopSite, Nest
+from outlast.config.context.remedies import OWN_RESUME_REMEDY
 from outlast.core.lifecycle.outcome import Ended
 from outlast.errors import UserError, exit_for_error, exit_on_user_error
 from outlast.programs.data.positions.loader_positions import LoaderPositions
 from outlast.programs.loops.caller_items import CallerItems
+from outlast.programs.loops.collected_items import is_collected
+from outlast.programs.loops.header_generators import loops_behind, with_loops_behind
 from outlast.programs.loops.instrumentation import sites_of
 from outlast.programs.loops.probes import Probes
 from outlast.programs.loops.training import ScriptTraining
@@ -36,6 +39,7 @@ class LoopRuntime:
         plan: Names the loops that train.
         loaders: The positions of the script's loaders.
         probes: Tells the real trainings from trials.
+        start_again: Starts the script again with another plan.
         before_training: Called just before a training begins.
 
     Attributes:
@@ -49,15 +53,20 @@ class LoopRuntime:
         plan: LoopPlan,
         loaders: LoaderPositions,
         probes: Probes,
+        start_again: Callable[[LoopPlan], NoReturn],
         before_training: Callable[[], None] = lambda: None,
     ) -> None:
         self._plan = plan
         self._sites = sites_of(plan.nests)
         self._loaders = loaders
         self._probes = probes
+        self._start_again = start_again
         self._before_training = before_training
         self._pid = os.getpid()
         self._nest: Nest = ()
+        self._packages = set[str]()
+        self._settled_nests = set[Nest]()
+        """The nests that have had steps, or are about to, and so can't change any more."""
         self._thread = 0
         self.training: ScriptTraining | None = None
         self.interruption: BaseException | None = None
@@ -89,6 +98,22 @@ class LoopRuntime:
         """Return whether a loop drives the generator in which the next loops are."""
         return site in self._plan.callers
 
+    def settle_nest(self) -> None:
+        """Start again if a header's generator takes part in the training, once all loops have their first items."""
+        training = self.training
+        if self._nest in self._settled_nests or not (training and training.cursor.is_innermost):
+            return
+        self._settled_nests.add(self._nest)
+        behind = dict[LoopSite, Nest]()
+        for depth, loop in enumerate(self.open_loops):
+            if self.is_caller(loop.site) or loop.is_in_generator:
+                continue
+            if sites := loops_behind(self._loaders.header_at(depth), self._packages, loop is self.open_loops[-1]):
+                behind[loop.site] = sites
+        plan = with_loops_behind(self._plan, self._nest, behind)
+        if plan != self._plan and not training.step:
+            self._start_again(plan)
+
     def on_yield(self, frame: FrameType) -> None:
         """Check what a generator with training loops yields to."""
         for loop in self.open_loops:
@@ -109,6 +134,8 @@ class LoopRuntime:
         """Close the training. If it has ended with a `UserError`, report that and raise `SystemExit`."""
         training, self.training = self.training, None
         if training:
+            if training.step:
+                self._settled_nests.add(self._nest)
             self._probes.on_end(training.step, training.is_resumed)
             training.close(error)
         if isinstance(error, UserError):
@@ -120,12 +147,14 @@ class LoopRuntime:
         self._probes.on_begin()
         self._nest = nest
         self._thread = threading.get_ident()
-        packages = {site.module.partition(".")[0] for site in nest if not is_user_module(site.module)}
+        self._packages = packages = {site.module.partition(".")[0] for site in nest if not is_user_module(site.module)}
         try:
             self._before_training()
             launch_context.has_begun = launch_context.is_unmodified = True
             self.training = training = ScriptTraining(nest, packages, self._loaders, self._plan.is_manual(nest))
             training.start()
+            if training.is_resumed:
+                self._settled_nests.add(nest)
         except BaseException as e:
             self.end_training(e)
             raise
@@ -138,10 +167,12 @@ class PlainLoop:
     Attributes:
         has_ended: Whether an earlier process has run the loop to its end, so that it is skipped.
         is_exhausted: Whether it has run out of items or failed its test, so that its `else` clause runs.
+        is_collected: Whether it keeps what its generator yields until its end; see `collected_items.py`.
     """
 
     has_ended = False
     is_exhausted = False
+    is_collected = False
 
     def __enter__(self) -> "PlainLoop":
         return self
@@ -149,8 +180,12 @@ class PlainLoop:
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         pass
 
-    def stand_ins(self) -> Iterable[None]:
-        """Return what the loop's generator yields before the loop begins."""
+    def stand_ins(self, always_yields: bool) -> Iterable[None]:
+        """Return what the loop's generator yields before the loop begins, given whether each pass has a `yield`."""
+        return ()
+
+    def collected_items(self) -> Iterable[Any]:
+        """Return what it yields when the loop has ended."""
         return ()
 
     def iterate(self, iterable: Iterable[Any]) -> Iterable[Any]:
@@ -211,7 +246,7 @@ class TrainingLoop(PlainLoop):
 
     def __init__(self, runtime: LoopRuntime, training: ScriptTraining, site: LoopSite) -> None:
         self.runtime = runtime
-        self._site = site
+        self.site = site
         self._training = training
         self._cursor = training.cursor
         self._is_open = False
@@ -222,12 +257,15 @@ class TrainingLoop(PlainLoop):
         frame = sys._getframe(2)  # the script's, which has called `LoopRuntime.enter`
         self._frame_id = id(frame)
         self._count_at_yield = -1
-        if frame.f_code.co_flags & inspect.CO_GENERATOR:
+        self.is_in_generator = bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
+        if self.is_in_generator:
             watch_code(frame.f_code, {sys.monitoring.events.PY_YIELD: runtime.on_yield})
 
     @_interrupting
     def __enter__(self) -> PlainLoop:
-        self._is_open = self._cursor.enter()
+        # The caller's body may have the next loops, during which the generator isn't on the stack.
+        generator = sys._getframe(2) if self.is_in_generator and self._caller else None
+        self._is_open = self._training.enter_loop(generator)
         if not self._is_open:
             return PlainLoop()
         self._position = self._cursor.positions[-1]
@@ -238,7 +276,11 @@ class TrainingLoop(PlainLoop):
         if not self._is_open:
             return
         try:
-            if steps := self._training.steps_after_stop:  # whatever has ended the loop, that isn't part of the run
+            # What follows a loop may be an epoch's end. But one with a single pass, as over a list of optimizers, is
+            # only a part of a step.
+            is_part_of_step = self.is_exhausted and self._position.num_passes == 1 and len(self._cursor.positions) > 1
+            steps = self._training.steps_after_stop
+            if steps and not is_part_of_step:  # whatever has ended the loop, that isn't part of the run
                 with self.runtime.interrupting():
                     steps.end()
             if self._cursor.is_returning and (error is None or _is_clean_exit(error)):
@@ -253,7 +295,11 @@ class TrainingLoop(PlainLoop):
                 loop._items = loop._caller = None
                 self._training.leave_loop(loop.is_exhausted)
 
-    def stand_ins(self) -> Iterable[None]:
+    def stand_ins(self, always_yields: bool) -> Iterable[None]:
+        is_collected = any(loop.is_collected and loop._frame_id == self._frame_id for loop in self.runtime.open_loops)
+        has_caller = self._caller and self._caller.is_ready
+        if always_yields and not (has_caller or is_collected):  # the first yield may be hours away
+            self._reject_caller()
         return self._caller.stand_ins(self._position.num_yields) if self._caller else ()
 
     def check_yield(self, frame: FrameType) -> None:
@@ -267,7 +313,7 @@ class TrainingLoop(PlainLoop):
     @_interrupting
     def iterate(self, iterable: Iterable[Any]) -> Self:
         """Return what a `for` loop iterates over. A resumed one gets only its remaining items."""
-        if self.runtime.is_caller(self._site):
+        if self.runtime.is_caller(self.site):
             self._cursor.request()
             self._cursor.begin_pass()
             self._items = CallerItems(iterable)
@@ -300,6 +346,7 @@ class TrainingLoop(PlainLoop):
     def begin_pass(self) -> None:
         if not isinstance(self._items, CallerItems):
             self._cursor.begin_pass()
+            self.runtime.settle_nest()
 
     @property
     def target(self) -> str | None:
@@ -328,8 +375,9 @@ class TrainingLoop(PlainLoop):
     def _reject_caller(self) -> NoReturn:
         with self.runtime.interrupting():
             raise UserError(
-                f"the training loop {self._site} yields to code that a resume can't repeat: expected one `for` "
-                "statement that takes all of its generator's items, directly or through enumerate, zip or islice"
+                f"the training loop {self.site} yields to code that a resume can't repeat: expected one `for` "
+                "statement that takes all of its generator's items, directly or through enumerate, zip or islice. "
+                f"{OWN_RESUME_REMEDY}"
             )
 
 
@@ -350,7 +398,21 @@ class OutermostLoop(TrainingLoop):
         self._ending: Ending = "break"
         self.has_ended = bool(self._training.ending)
         self.is_exhausted = self._training.ending == "exhausted"
+        self.is_collected = self.is_in_generator and is_collected(sys._getframe(1))
+        self._is_yielding_items = False
         return self if self.has_ended else super().__enter__()
+
+    def collect(self, item: Any = None) -> None:
+        """Keep an item in place of yielding it."""
+        self._training.returned.setdefault("yielded", []).append(item)
+
+    def collected_items(self) -> Iterable[Any]:
+        self._is_yielding_items = self.is_collected
+        return self._training.returned.get("yielded", ())
+
+    def check_yield(self, frame: FrameType) -> None:
+        if not self._is_yielding_items:
+            super().check_yield(frame)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         """Finish the run, unless the loop has ended with a failure. A finished run's loop is left as it was then."""

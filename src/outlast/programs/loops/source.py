@@ -70,6 +70,12 @@ def yields(loop: Loop) -> bool:
     return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in _nodes_of_scope(loop))
 
 
+def nodes_after(loop: Loop, line: int) -> list[ast.AST]:
+    """Return the nodes of the statements in a loop's body that begin below a line."""
+    statements = [node for node in _nodes_of_scope(loop) if isinstance(node, ast.stmt) and node.lineno > line]
+    return [node for each in statements if is_in_body(loop, each.lineno) for node in ast.walk(each)]
+
+
 def rewrite(
     tree: ast.Module, numbers: Mapping[Loop, int], outermost: Collection[int], may_extend: bool = False
 ) -> ast.Module:
@@ -102,7 +108,7 @@ def _wrap(loop: Loop, number: int, is_outermost: bool, has_exit_test: bool) -> l
 
     with __outlast_loops__.enter(NUMBER, HAS_EXIT_TEST) as H:
         if not H.has_ended:                        # only a finished training's outermost loop has
-            yield from H.stand_ins()               # only if the loop yields
+            yield from H.stand_ins(ALWAYS_YIELDS)  # only if the loop yields
             for TARGET in H.iterate(ITEMS):        # or: while H.is_repeating_pass() or TEST:
                 H.begin_pass()
                 BODY                               # where `return VALUE` becomes `return H.returning(VALUE)`
@@ -112,6 +118,9 @@ def _wrap(loop: Loop, number: int, is_outermost: bool, has_exit_test: bool) -> l
             return H.result
     if H.is_exhausted:
         ELSE CLAUSE
+
+    In an outermost loop, `yield ITEM` becomes `H.collect(ITEM) if H.is_collected else (yield ITEM)`, and the `with`
+    block ends with `finally: yield from H.collected_items()`.
     """
     parse = partial(_parse, loop, number)
 
@@ -136,10 +145,36 @@ def _wrap(loop: Loop, number: int, is_outermost: bool, has_exit_test: bool) -> l
     after = parse("if H.is_exhausted: pass")
     assert isinstance(block, ast.With) and isinstance(guard, ast.If) and isinstance(after, ast.If)
     block.body = [guard]
-    guard.body = [parse("yield from H.stand_ins()"), loop] if yields(loop) else [loop]
+    guard.body = [loop]
+    if yields(loop):
+        always_yields = any(isinstance(each, ast.Expr) and isinstance(each.value, ast.Yield) for each in loop.body)
+        guard.body.insert(0, parse(f"yield from H.stand_ins({always_yields})"))
+        if is_outermost:
+            _make_collectable(loop, number)
+            ending = parse("try: pass\nfinally: yield from H.collected_items()")
+            assert isinstance(ending, ast.Try)
+            ending.body = [guard]
+            block.body = [ending]
     guard.orelse = [parse("if H.has_returned: return H.result")] if returns else []
     after.body = else_clause
     return [block, after] if else_clause else [block]
+
+
+def _make_collectable(loop: Loop, number: int) -> None:
+    """Let a loop's handle take what the loop yields; see `collected_items.py`."""
+    own = [node for node in _nodes_of_scope(loop) if isinstance(node, ast.Yield)]
+
+    class Rewriter(ast.NodeTransformer):
+        def visit_Yield(self, node: ast.Yield) -> ast.AST:
+            if node not in own:
+                return node
+            choice = _parse_expression(loop, number, "H.collect() if H.is_collected else None")
+            assert isinstance(choice, ast.IfExp) and isinstance(choice.body, ast.Call)
+            choice.body.args = [copy.deepcopy(node.value)] if node.value else []
+            choice.orelse = node
+            return choice
+
+    Rewriter().visit(loop)
 
 
 def _parse(loop: Loop, number: int, text: str) -> ast.stmt:

@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from queue import Queue
+from types import FrameType
 from typing import Any
 
 import torch
@@ -74,7 +75,8 @@ class ScriptTraining:
         ending: How the outermost loop was left, in this process or in an earlier one, or "".
         has_inner_exit_test: Whether an inner loop is known to have an `if` statement that ends it.
         last_exit: Has the place from which a longer run would continue.
-        returned: Holds the "value" that a `return` in that loop has given, or its "exception". The tracker saves it.
+        returned: Holds the "value" that a `return` in that loop has given, or its "exception", and the items that it
+            has "yielded" to a list. The tracker saves it.
         steps_after_stop: Exists once a stop's checkpoint is written.
     """
 
@@ -240,6 +242,15 @@ class ScriptTraining:
 
     # Loops -----------------------------------------------------------------------------------------
 
+    def enter_loop(self, generator: FrameType | None) -> bool:
+        """Call `Cursor.enter`. While the loop is open, its generator's variables are tracked even off the stack."""
+        generators = self._tracker.program.frames.generators
+        generators.append(generator)
+        is_open = self.cursor.enter()
+        if not is_open:
+            generators.pop()
+        return is_open
+
     def items_of(self, iterable: Any) -> Iterator[Any]:
         """Return the items that the innermost open loop has yet to get from the value of its header."""
         depth = len(self.cursor.positions) - 1
@@ -274,6 +285,7 @@ class ScriptTraining:
         """Close the innermost open loop."""
         self._epoch_ends.on_exit(len(self.cursor.positions) - 1, self.cursor.positions[-1].num_passes)
         self.cursor.leave(is_exhausted)
+        self._tracker.program.frames.generators.pop()
         self._iterators.leave(len(self.cursor.positions))
 
     def _on_batch(self, batch: Any) -> None:

@@ -194,6 +194,59 @@ for number, value in enumerate(halve()):
     total += number * value
 finish(model, total)
 """,
+    "that fills a list": f"""{SETUP}
+def train():
+    yield "first"
+    for epoch in range(9):
+        yield model[0].weight.sum().item()
+        for x in loader:
+            yield epoch, {{"loss": update(x)}}
+        if epoch == 3:
+            return
+results = list(
+    train()
+)
+finish(model, results)
+""",
+    "that runs callbacks around a loop's body": f"""{SETUP}
+class Step:
+    loss = None
+class Steps:
+    def __iter__(self):
+        total = 0.0
+        for x in loader:
+            step = Step()
+            yield step, x
+            total += step.loss
+            optimizer.param_groups[0]["lr"] = 0.01 / (1 + total)
+        self.total = total
+class Epochs:
+    def __iter__(self):
+        totals = []
+        for epoch in range(4):
+            steps = Steps()
+            yield steps
+            totals.append(steps.total)
+        self.totals = totals
+epochs = Epochs()
+for steps in epochs:
+    for number, (step, x) in enumerate(steps):
+        step.loss = update(x) * number
+finish(model, epochs.totals)
+""",
+    "that validates after each epoch": f"""{SETUP}
+def epochs():
+    best = None
+    for epoch in range(4):
+        yield epoch
+        best = max(best or 0.0, model[0].weight.abs().sum().item() / (1 + epoch))
+    scores.append(best)
+scores = []
+for epoch in epochs():
+    for x in loader:
+        update(x)
+finish(model, scores)
+""",
 }
 SHAPES = {
     f"{kind}: {name}": text
@@ -218,18 +271,41 @@ def test_a_kill_a_stop_and_a_repeated_end_change_no_bit(tmp_path: Path, shape: s
 @pytest.mark.parametrize(
     "caller",
     [
-        "losses = [*train()]",
+        "losses = list(map(round, train()))",
+        "list = sum\nlist(train())",
         "losses = train()\nfor step in range(24):\n    next(losses)",
         "losses = train()\nfor epoch in range(4):\n    for loss in itertools.islice(losses, 6):\n        pass",
         "for loss in map(round, train()):\n    pass",
         "for loss in (round(each) for each in train()):\n    pass",
     ],
-    ids=range(5),
+    ids=range(6),
 )
 def test_a_generator_whose_caller_cannot_be_resumed_gets_one_line(tmp_path: Path, caller: str) -> None:
     outcome = Script(tmp_path, f"{STEPS}\n{caller}\nfinish(model)").run(4)
     assert outcome.code == EXIT_REFUSED and "yields to code that a resume can't repeat" in outcome.output
     assert "Traceback" not in outcome.output, outcome.output
+
+
+def test_such_a_generator_is_rejected_before_its_first_epoch(tmp_path: Path) -> None:
+    text = STEPS.replace("yield update(x)", "update(x), print('stepped')\n        yield epoch")
+    outcome = Script(tmp_path, f"{text}\nfinish(model, max(train()))").run(4)
+    assert outcome.code == EXIT_REFUSED and "--own-resume" in outcome.output and "stepped" not in outcome.output
+
+
+def test_a_generator_that_only_makes_batches_stays_a_source_of_data(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+def batches(rows):
+    for row in loader.dataset.rows:
+        rows.append(row)
+        if len(rows) == 4:
+            yield torch.stack(rows)
+            rows.clear()
+for x in batches([]):
+    update(x)
+finish(model)
+"""
+    script = Script(tmp_path, text)
+    assert script.run(4).result == script.expected and not script.plan.callers
 
 
 def test_backward_passes_that_train_nothing_are_no_steps(tmp_path: Path) -> None:

@@ -17,10 +17,11 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan, ProbeSite
+from outlast.config.context.remedies import OWN_RESUME_REMEDY
 from outlast.core.parallel import first_line
 from outlast.errors import UserError
 from outlast.launch.rank.unmodified.detection import imports_outlast
-from outlast.launch.rank.unmodified.plain_loop import OWN_RESUME_REMEDY, TRAINER_MODULES, UnresumableTime, reject
+from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, UnresumableTime, reject
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
 from outlast.launch.replicas.start_requests import wait_for_restart
 from outlast.programs.loops import source
@@ -76,7 +77,7 @@ class OwnLoops:
             shield_loader_workers(self)  # the script may start them before its loops
             self._patches.enter_context((loaders := LoaderPositions()).installed())
             self._probes = Probes(self._plan.probes, self._add_probes)
-            runtime = LoopRuntime(self._plan, loaders, self._probes, before_training)
+            runtime = LoopRuntime(self._plan, loaders, self._probes, self._start_again, before_training)
             loaders.is_suspended = lambda: _is_training() and not runtime.training
             self._patches.enter_context(instrumenting(self._plan.nests, runtime, reject))
         elif not self._plan.obstacle:

@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal, NoReturn
 
+from outlast.config.context.remedies import OWN_RESUME_REMEDY
 from outlast.errors import EXIT_REFUSED, report_exit
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.messages.log import logger
@@ -43,7 +44,6 @@ _TUNERS = {
 }
 """Modules that undo the steps of their trials."""
 _WRAP = "wrap the loop in `with outlast.run(…) as run:`, as `outlast docs own-loop` shows"
-OWN_RESUME_REMEDY = "To run it without checkpoints, with restarts and stored files, pass --own-resume"
 MAX_UNRESUMABLE_S = 40.0
 """A script is rejected once it has trained for this long without checkpoints. Less may be a warm-up or a probe."""
 _TIMEOUT_S = 30.0

@@ -116,7 +116,7 @@ class LoaderPositions:
             for generator, num_reads in stored.entered.items():
                 self._replay_generator(generator, num_reads)
         with self._reading(loop):
-            items = iter(iterable)
+            items = loop.header = iter(iterable)
 
         def next_item() -> Any:  # not a generator, which would count as one of the script's
             num_reads = loop.num_reads
@@ -133,6 +133,10 @@ class LoaderPositions:
                     loop.count_item(loop.num_reads - num_reads, is_typical=0 < num_passes == len(loop.passes))
 
         return itertools.starmap(next_item, itertools.repeat(()))
+
+    def header_at(self, depth: int) -> Iterator[Any]:
+        """Return the iterator of the header that `iterate` has last been given at a depth."""
+        return self._loops[depth].header
 
     def restores(self, value: Any) -> bool:
         """Return whether a value is an iterator whose position is part of this state."""

@@ -32,6 +32,7 @@ class Frames:
         mirrors: The variables of each function that has been on the stack, by a name such as `train()`.
         frames: The frames that are on the stack, by the same names.
         globals: The variables of their Python modules, by module name.
+        generators: For each open training loop, its generator's frame if that may be suspended, or None.
     """
 
     def __init__(self, scope: Scope) -> None:
@@ -40,6 +41,7 @@ class Frames:
         self.mirrors: dict[str, dict[str, Any]] = {}
         self.frames: dict[str, FrameType] = {}
         self.globals: dict[str, dict[str, Any]] = {}
+        self.generators: list[FrameType | None] = []
         self._kept: list[FrameType] = []
         self._arguments: dict[str, dict[str, Any]] = {}
         """The text and paths that the loop has passed to a function. A restarted process passes its own."""
@@ -52,11 +54,12 @@ class Frames:
         """Copy the variables of the frames that are on the stack now, except those whose full names are `ignored`."""
         previous, self.frames, is_in_loop = self.frames, {}, bool(self.globals)
         self.release_values()
-        for frame in dict.fromkeys([*user_frames(self._scope), *self._kept]):
+        for frame in dict.fromkeys([*filter(None, self.generators), *user_frames(self._scope), *self._kept]):
             self.globals[f"module {frame.f_globals.get('__name__')}"] = frame.f_globals
             if (variables := frame.f_locals) is frame.f_globals:
                 continue
-            name = f"{frame.f_code.co_name}()"
+            # A generator must not take the name of a function that was on the stack before it.
+            name = f"{frame.f_code.co_qualname if frame in self.generators else frame.f_code.co_name}()"
             while name in self.frames:
                 name = f"'{name}"
             mirror = self.mirrors.setdefault(name, {"__name__": name, "__builtins__": None})
