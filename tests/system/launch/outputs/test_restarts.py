@@ -122,13 +122,14 @@ def test_a_restart_continues_a_file_that_the_code_before_training_has_begun(tmp_
     assert scenario.finish() == scenario.run_plainly()
 
 
-def test_logs_that_are_held_open_in_a_directory_with_a_new_name_have_each_row_once(tmp_path: Path) -> None:
+def test_logs_that_are_held_open_under_a_new_name_or_directory_have_each_row_once(tmp_path: Path) -> None:
     before = """
         out = Path(f"out/{time.time_ns()}")
         out.mkdir(parents=True)
         (out / "config.txt").write_text("read again, so that it stays in place")
         (out / "config.txt").read_text()
-        logs = open(out / "buffered.txt", "w"), open(out / "appended.txt", "a", buffering=1)
+        logs = [open(out / "buffered.txt", "w"), open(out / "appended.txt", "a", buffering=1)]
+        logs += [open(out / f"{out.name}.log", "w"), open(f"{out.name}.csv", "a")]
     """
     body = "for log in logs: print(step, file=log)"
     scenario = Scenario(tmp_path, loop(before, body, "for log in logs: log.close()"), has_store=True)
@@ -138,8 +139,9 @@ def test_logs_that_are_held_open_in_a_directory_with_a_new_name_have_each_row_on
     scenario.kill_at(10)
     scenario.finish()
     (first,) = (each for each in (scenario.disk / "out").iterdir() if not each.is_symlink())
-    for name in ("buffered.txt", "appended.txt"):
+    for name in ("buffered.txt", "appended.txt", f"{first.name}.log", f"../../{first.name}.csv"):
         assert (first / name).read_text().split() == [*map(str, range(1, 13))], name
+    assert len({each.resolve() for each in scenario.disk.glob("*.csv")}) == 1
 
 
 def test_a_directory_with_a_new_name_that_only_training_creates_gets_all_files(tmp_path: Path) -> None:

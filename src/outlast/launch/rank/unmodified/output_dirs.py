@@ -22,6 +22,7 @@ from outlast.launch.outputs.journal import note
 from outlast.launch.outputs.names import RESTARTS
 from outlast.launch.outputs.records import Directory, Write
 from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.launch.rank.unmodified.open_logs import continue_first_logs, open_logs
 from outlast.programs.effects.open_files import hand_over
 from outlast.programs.records.script_start import first_value
 from outlast.utils.background import run_briefly
@@ -33,6 +34,8 @@ from outlast.utils.user_sources import is_installed
 
 _CWD = "$CWD"
 """Stands for the working directory in the store's copy of the names."""
+_LOG = "log-"
+"""Begins the key of an open log among those."""
 
 
 class OutputDirs:
@@ -75,20 +78,24 @@ class OutputDirs:
     def share_created(self) -> None:
         """Link each directory that the script has created to the one that the same call created in the first process.
 
-        This is for a script with its own loop, whose output directory can't be told from its objects.
+        This is for a script with its own loop, whose output directory can't be told from its objects. Its open logs
+        continue the first ones too.
         """
         own = {call: str(paths[0]) for call, paths in self._created.items() if len(paths) == 1}
         self._created = {}
         if RankEnv.from_env().rank:
             return
+        logs = {f"{_LOG}{number}": str(path) for number, path in enumerate(sorted(open_logs()))}
         key = self._key(_CWD, [], sys.argv[1:])  # the script may be elsewhere on another host
-        names = {call: path.replace(f"{self._cwd}/", f"{_CWD}/", 1) for call, path in own.items()}
+        names = {call: path.replace(f"{self._cwd}/", f"{_CWD}/", 1) for call, path in (own | logs).items()}
         stored = first_on_any_host(self._records, key, names)
         first = {call: path.replace(_CWD, str(self._cwd), 1) for call, path in stored.items()}
         for mine, shared in sorted((Path(own[call]), Path(first[call])) for call in own.keys() & first.keys()):
             self.link_to_first(mine, shared)
         if RESTARTS in Path.cwd().parts:
             os.chdir(Path(*takewhile(RESTARTS.__ne__, Path.cwd().parts)))
+        if logs:
+            continue_first_logs([Path(path) for name, path in first.items() if name.startswith(_LOG)])
 
     def link_to_first(self, mine: Path, first: Path) -> None:
         """Make a directory lead to an earlier process's, if their paths differ only in what the run creates."""
