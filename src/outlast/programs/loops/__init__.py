@@ -4,7 +4,8 @@ One replica group runs such a script exactly as Python would. outlast touches no
 has the plain script's bits. It only adds checkpoints, in four stages:
 
 1. **Find the loops** (`discovery.py`). At the first update, the stack shows which `for` and `while` statements are
-   open. The launcher stores that *nest* with the run, and starts the script again. `probes.py` tells trials apart.
+   open. The launcher stores that *nest* with the run, and starts the script again. `probes.py` tells trials apart,
+   and `header_generators.py` adds the loops of generators that run callbacks.
 2. **Wrap them** (`source.py`, `instrumentation.py`). When their modules are loaded, those statements get calls to
    `runtime.py`. Files, line numbers and all other code stay as they are.
 3. **Follow them** (`cursor.py`). A step ends when a loop of the nest asks for its next item after an update.
