@@ -24,6 +24,8 @@ from outlast.programs.loops.instrumentation import sites_of
 from outlast.programs.loops.probes import Probes
 from outlast.programs.loops.training import ScriptTraining
 from outlast.utils.code_events import watch_code
+from outlast.utils.messages.log import logger
+from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.user_sources import is_user_module
 
 Ending = Literal["exhausted", "break", "return", "exit", "exception"]
@@ -96,7 +98,7 @@ class LoopRuntime:
 
     def is_caller(self, site: LoopSite) -> bool:
         """Return whether a loop drives the generator in which the next loops are."""
-        return site in self._plan.callers
+        return site in self._plan.callers and site != self._nest[-1]  # another nest may share the loop
 
     def settle_nest(self) -> None:
         """Start again if a header's generator takes part in the training, once all loops have their first items."""
@@ -108,10 +110,13 @@ class LoopRuntime:
         for depth, loop in enumerate(self.open_loops):
             if self.is_caller(loop.site) or loop.is_in_generator:
                 continue
-            if sites := loops_behind(self._loaders.header_at(depth), self._packages, loop is self.open_loops[-1]):
+            sites = loops_behind(training.headers[depth], self._packages, is_innermost=loop is self.open_loops[-1])
+            if sites:
                 behind[loop.site] = sites
         plan = with_loops_behind(self._plan, self._nest, behind)
         if plan != self._plan and not training.step:
+            message = f"outlast: the script also trains in the generator of {' and of '.join(map(str, behind))}"
+            logger.info(StartupNotice("found_loops", message))
             self._start_again(plan)
 
     def on_yield(self, frame: FrameType) -> None:

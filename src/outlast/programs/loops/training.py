@@ -74,6 +74,7 @@ class ScriptTraining:
         cursor: The positions of the loops, once `start` has returned.
         ending: How the outermost loop was left, in this process or in an earlier one, or "".
         has_inner_exit_test: Whether an inner loop is known to have an `if` statement that ends it.
+        headers: By depth, the iterators of the open loops' headers.
         last_exit: Has the place from which a longer run would continue.
         returned: Holds the "value" that a `return` in that loop has given, or its "exception", and the items that it
             has "yielded" to a list. The tracker saves it.
@@ -92,6 +93,7 @@ class ScriptTraining:
         self.returned = dict[str, Any]()
         self._header_ids = dict[int, int]()
         """By depth, the id of what each loop's header has last given, if a restarted process makes that anew."""
+        self.headers = dict[int, Iterator[Any]]()
         self._used_headers = WeakIdKeyDictionary()
         self._until_next_loop = ExitStack()
         self._muted_output = MutedOutput()
@@ -266,7 +268,7 @@ class ScriptTraining:
         if self._batch_changes and self.cursor.is_returning:
             items = self._batch_changes.items_of(iterable)
         else:
-            items = self._loaders.iterate(depth, iterable)
+            items = self._loaders.iterate(depth, iterable, lambda header: self.headers.update({depth: header}))
         self.cursor.positions[-1].length = length_of(iterable)
         if self._has_own_resume and self.cursor.is_returning:
             items = renumbered(items, self.cursor.positions[-1])
@@ -286,6 +288,7 @@ class ScriptTraining:
         self._epoch_ends.on_exit(len(self.cursor.positions) - 1, self.cursor.positions[-1].num_passes)
         self.cursor.leave(is_exhausted)
         self._tracker.program.frames.generators.pop()
+        self.headers.pop(len(self.cursor.positions), None)
         self._iterators.leave(len(self.cursor.positions))
 
     def _on_batch(self, batch: Any) -> None:

@@ -104,8 +104,10 @@ class LoaderPositions:
         ):
             yield
 
-    def iterate(self, depth: int, iterable: Iterable[Any]) -> Iterator[Any]:
-        """Return an iterator over the items of the training loop at a given depth."""
+    def iterate(
+        self, depth: int, iterable: Iterable[Any], on_iterator: Callable[[Iterator[Any]], None] = lambda _: None
+    ) -> Iterator[Any]:
+        """Return an iterator over the items of the training loop at a depth. `on_iterator` gets the one behind it."""
         loop = self._loops[depth] = Reader()
         if self._stored is None:
             self._kept_loaders.clear()
@@ -116,7 +118,8 @@ class LoaderPositions:
             for generator, num_reads in stored.entered.items():
                 self._replay_generator(generator, num_reads)
         with self._reading(loop):
-            items = loop.header = iter(iterable)
+            items = iter(iterable)
+        on_iterator(items)
 
         def next_item() -> Any:  # not a generator, which would count as one of the script's
             num_reads = loop.num_reads
@@ -133,10 +136,6 @@ class LoaderPositions:
                     loop.count_item(loop.num_reads - num_reads, is_typical=0 < num_passes == len(loop.passes))
 
         return itertools.starmap(next_item, itertools.repeat(()))
-
-    def header_at(self, depth: int) -> Iterator[Any]:
-        """Return the iterator of the header that `iterate` has last been given at a depth."""
-        return self._loops[depth].header
 
     def restores(self, value: Any) -> bool:
         """Return whether a value is an iterator whose position is part of this state."""

@@ -67,8 +67,6 @@ class Reader:
         """Each of the `passes` -> how many of them had begun when it was last read."""
         self.generator: Callable[[], Any] = lambda: None
         """A weak reference to the generator, once it has been found."""
-        self.header: Iterator[Any] = iter(())
-        """For a loop, the iterator of its header."""
         self.is_read_by_body = False
         """Whether the generator has been advanced outside a loop's header."""
         self._latest_sizes = set[int]()
