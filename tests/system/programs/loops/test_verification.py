@@ -220,6 +220,13 @@ def test_the_steps_after_a_stop_end_before_an_evaluation(tmp_path: Path, body: s
     assert resumes(script).startswith("verified" if step == 2 else "continued, but not verified, since step 7")
 
 
+def test_the_steps_after_a_stop_go_on_after_a_loop_with_a_single_pass(tmp_path: Path) -> None:
+    script = Script(tmp_path, EPOCHS.replace("  update(x)\n", "  for _ in [optimizer]:\n            update(x)\n"))
+    interrupt(script, 2, stops=True)
+    outcome = script.run(100)
+    assert outcome.result == script.expected and "verified the resume" in outcome.output, outcome.output
+
+
 @pytest.mark.parametrize("trouble", ["1 / 0", "sys.exit()", "break", "signal.pause()"])
 def test_a_stop_is_a_stop_whatever_the_script_does_next(tmp_path: Path, trouble: str) -> None:
     body = f"update(x)\n    if step == 2 and os.environ.get('STOPS'):\n        {trouble}"
