@@ -47,7 +47,7 @@ setup: |
 run: |
   source ~/outlast-env/bin/activate
   # Name your script here. It keeps its batch, and any number of machines trains the same weights.
-  # Remove --with-others if only one machine can train at a time, as with an unchanged script that has its own loop.
+  # With an unchanged script that has its own loop, one machine trains, and the others are spares.
   outlast launch train.py --checkpoint.store "$STORE" --with-others \
     --preemption-notice "$PROVIDER" ${ALERT_URL:+--alerts.to '$ALERT_URL'} $OPTIONS -- $ARGS &
   launcher=$!

@@ -1,9 +1,9 @@
 #!/bin/bash
-# One host of a run whose replica groups span hosts. Submit it as an array with one task per host, spares included:
+# One host of a job that spans hosts. Submit it as an array with one task per host, spares included:
 #
-#   sbatch --array=0-4 deploy/slurm.sh train.py --run-dir /shared/mine --data-parallel 4 --nodes-per-group 2
+#   sbatch --array=0-4 deploy/slurm.sh train.py --run-dir /shared/mine --nnodes 4 --nproc-per-node 8
 #
-# For one host, omit --array and --nodes-per-group. Keep --run-dir or a store, from which a requeued job resumes.
+# For one host, omit --array and --nnodes. Keep --run-dir or a store, from which a requeued job resumes.
 # Separate jobs fail separately, whereas Slurm ends a job of several nodes when the node of its batch script is lost.
 # The tasks of a group may start at different times, and the earlier ones occupy their nodes until the last has started.
 #SBATCH --nodes=1

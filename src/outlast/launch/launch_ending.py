@@ -94,7 +94,7 @@ class LaunchEnding:
         """Return this launcher's group that leads the code after a finished run's loop, unless that code has ended."""
         run_dir = self._loop.training_dir
         marker = checkpoint_files.done_marker(self._loop.training_dir)
-        if not (marker and self._pool.options.is_script and self._pool.options.nodes == 1) or self.pool_result:
+        if not (marker and self._pool.options.is_script and self._pool.is_in_charge) or self.pool_result:
             return None
         if script_outcome(run_dir, self._launched_s):  # perhaps in a group that has taken over
             return None
@@ -125,7 +125,7 @@ class LaunchEnding:
         )
         if is_standing_by and not is_trained:  # the other launch has the steps and the outputs
             return EndedLaunch(cause)
-        has_local_script = options.is_script and options.nodes == 1 and not own_resume
+        has_local_script = options.is_script and self._pool.is_in_charge and not own_resume
         has_pool_ended = self.pool_result is not None
         has_events = has_pool_ended or any(self._loop.run_dir.glob("events/g*"))
         marker = checkpoint_files.done_marker(self._loop.training_dir)

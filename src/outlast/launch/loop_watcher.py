@@ -32,10 +32,11 @@ from outlast.utils.files.atomic_fs import write_atomic
 _PORT = "port its loop to outlast.run, as `outlast docs own-loop` shows"
 
 
-def first_plan(options: LaunchOptions, run_dir: Path) -> LoopPlan | None:
+def first_plan(options: LaunchOptions, run_dir: Path, is_in_use: bool = False) -> LoopPlan | None:
     """Return the plan with which a launch begins, or None if its ranks don't look for loops.
 
-    A run that has a checkpoint keeps its plan, or its lack of one. Any other may have been edited, and begins anew.
+    A run that has a checkpoint keeps its plan, or its lack of one. Any other may have been edited, and begins anew,
+    unless its directory `is_in_use` by another launcher of its pool.
 
     Raises:
         UserError: The run has loops that this launch can't resume, or its store can't be read.
@@ -49,6 +50,8 @@ def first_plan(options: LaunchOptions, run_dir: Path) -> LoopPlan | None:
     has_checkpoint = bool(checkpoint_files.checkpoint_steps(run_dir))
     if not has_checkpoint and (store := options.config.checkpoint.store):
         has_checkpoint = bool(read_if_usable(store, lambda: _adopt_stored_plan(store, run_dir)))
+    if not has_checkpoint and is_in_use:
+        return read_loop_plan(run_dir) or LoopPlan(obstacle=obstacle)
     if not has_checkpoint:
         (run_dir / LOOPS).unlink(missing_ok=True)
         return LoopPlan(obstacle=obstacle)
@@ -63,10 +66,16 @@ def describe_obstacle(options: LaunchOptions) -> str:
     origins = (options.origins.get(key, Origin.DEFAULT) for key in ("groups", "fault_tolerance.group_size"))
     if options.groups > 1 and any(origin.is_explicit for origin in origins):
         return f"only one group can run that, not {options.groups}: omit --groups, or {_PORT}"
-    if options.nodes > 1 or not isinstance(options.placement, Local):
+    if options.groups > 1 and options.nodes > 1:  # each host would have to change its place in the roster
         return (
-            "only one host at a time can run that: omit --with-others, --lighthouse, --ray and --nodes-per-group, so "
-            f"that further hosts with the same --checkpoint.store wait to take over, or {_PORT}"
+            f"only one group can run that, not {options.groups}: replace --data-parallel with torchrun's --nnodes and "
+            f"--nproc-per-node, or {_PORT}"
+        )
+    if options.lighthouse or options.ray or (options.nodes > 1 and options.script_options.own_resume):
+        flag = "--lighthouse" if options.lighthouse else "--ray" if options.ray else "--nodes-per-group"
+        return (
+            f"that can't be combined with {flag}: omit it, so that further hosts with the same --checkpoint.store wait "
+            f"to take over, or {_PORT}"
         )
     if options.config.fault_tolerance.semi_sync_method:
         return f"that can't be semi-synchronous: {_PORT}"
@@ -74,8 +83,8 @@ def describe_obstacle(options: LaunchOptions) -> str:
 
 
 def options_for(plan: LoopPlan | None, options: LaunchOptions) -> LaunchOptions:
-    """Return the options with the numbers of groups and ranks that a plan needs."""
-    if not ((plan and plan.nests) or options.script_options.own_resume):
+    """Return the options with the numbers of groups and ranks that a plan needs. Such a host is in no pool."""
+    if options.nodes > 1 or not ((plan and plan.nests) or options.script_options.own_resume):
         return options
     ranks = options.script_options.data_parallel or options.ranks
     explicit = {key for key, origin in options.origins.items() if origin.is_explicit}
@@ -86,7 +95,8 @@ def options_for(plan: LoopPlan | None, options: LaunchOptions) -> LaunchOptions:
         "fault_tolerance.min_replica_size": 1,
         "parallelism.data_parallel_shard_degree": ranks,
     }
-    return replace(options, groups=1, ranks=ranks, config=with_values(options.config, sizes))
+    options = replace(options, groups=1, ranks=ranks, config=with_values(options.config, sizes))
+    return replace(options, placement=Local(), is_open=False) if options.with_others else options
 
 
 class LoopWatcher:
@@ -98,6 +108,7 @@ class LoopWatcher:
         plan: The result of `first_plan`.
         options: The launch's options, before any plan has changed them.
         start: Starts groups with other options and another plan.
+        leave_pool: Returns whether this host may begin to train without its pool, and prepares that if so.
 
     Attributes:
         plan: The plan of the current groups.
@@ -111,12 +122,14 @@ class LoopWatcher:
         plan: LoopPlan | None,
         options: LaunchOptions,
         start: Callable[[LaunchOptions, LoopPlan | None], None],
+        leave_pool: Callable[[], bool],
     ) -> None:
         self._loop = loop
         self._pool = pool
         self.plan = plan
         self.options = options
         self._start = start
+        self._leave_pool = leave_pool
         self._next_plan: LoopPlan | None = None
 
     @property
@@ -126,12 +139,15 @@ class LoopWatcher:
 
     def poll(self) -> None:
         """End or start the groups, if that is due."""
-        if self.plan is None or self.plan.obstacle:
+        if self.plan is None or self.plan.obstacle or not self._pool.is_in_charge:
             return
         if not self._next_plan and (plan := read_loop_plan(self._loop.run_dir)) not in (None, self.plan):
             self._next_plan = plan
             self._pool.dismiss()
         if self._next_plan and not self._pool.is_active():
+            is_in_pool = self._pool.options.with_others and self.options.nodes == 1
+            if self._next_plan.nests and is_in_pool and not self._leave_pool():
+                return
             plan, self._next_plan = self._next_plan, None
             self._start_again(plan)
 

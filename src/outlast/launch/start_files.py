@@ -1,7 +1,7 @@
 """The launcher's part in making every restart a first start; see `outlast.launch.outputs.restarts`."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -9,7 +9,7 @@ from pathlib import Path
 from outlast.core.run_dir.run_lock import find_lock_holders
 from outlast.core.store.client.read_retries import read_if_usable
 from outlast.core.store.run_id import stored_run_id
-from outlast.launch.outputs.journal import Journal
+from outlast.launch.outputs.journal import Journal, Neighbor
 from outlast.launch.outputs.names import Namer, path_of, root_of
 from outlast.launch.outputs.records import Finished, Role, version_of
 from outlast.launch.outputs.restarts.arrival import put_back
@@ -51,8 +51,11 @@ class StartFiles:
         self._num_starts = 0
         """The number of trainings that had begun on this disk before the current start."""
 
-    def open(self) -> None:
+    def open(self, earlier_roles: Sequence[Neighbor] = ()) -> None:
         """Find out which files are the run's, and recover those that a killed launcher has left aside.
+
+        Args:
+            earlier_roles: The journals in which this host has recorded other ranks of a group that spans hosts.
 
         Raises:
             UserError: Somebody has replaced a model of this run, or its store can't be read.
@@ -65,6 +68,8 @@ class StartFiles:
         self._rivals = [run_dir for run_dir in other_dirs if find_lock_holders(Path(run_dir))]
         if self._rivals:
             return
+        siblings += earlier_roles
+        other_dirs |= {each.run_dir for each in earlier_roles}
         for sibling in siblings:
             adopt_journal(journal, sibling)
         repeat_renames(journal, self._storage)  # a killed launcher may have left the user's files at the run's paths

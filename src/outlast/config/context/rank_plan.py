@@ -9,6 +9,7 @@ from outlast.config.context.placement import Local, Placement, SharedStore, plac
 from outlast.config.settings import Settings
 from outlast.config.sources.precedence import Origin
 from outlast.config.sources.script_options import ScriptOptions
+from outlast.utils.processes.rank_env import RankEnv
 from outlast.utils.user_program import Program
 
 
@@ -23,6 +24,7 @@ class OutputLocation:
         is_private: Whether nothing else uses that directory, so that every new file in it is the program's.
         overflow: A file in the launcher's memory, which takes the records of these files while the disk is full.
         excluded: The absolute paths of `checkpoint.exclude`, also with their links resolved.
+        is_shared: Whether all hosts with these directories keep one record of the files, because they run one group.
     """
 
     store: str
@@ -31,9 +33,27 @@ class OutputLocation:
     is_private: bool = False
     overflow: str = ""
     excluded: tuple[str, ...] = ()
+    is_shared: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "excluded", tuple(self.excluded))  # JSON gives a list, which can't be hashed
+
+
+@dataclass(frozen=True)
+class NodeDisk:
+    """A disk of a group that spans hosts, and the launcher that serves the script's files on it.
+
+    Attributes:
+        node: The index of the group's first host with that disk.
+        launcher: The id of that host's launcher.
+        address: Its address.
+        port: Its port.
+    """
+
+    node: int
+    launcher: str
+    address: str
+    port: int
 
 
 @dataclass(frozen=True)
@@ -55,6 +75,7 @@ class RankPlan:
         may_choose_ranks: Whether it can then give the groups another number of ranks.
         has_found_run: Whether the launcher continues a run that the user hasn't named by a directory or a store.
         files: Like `outputs`, for any script that a launcher runs on its own host, even without a store.
+        disks: If the run's only group spans hosts, their disks, beginning with that of rank 0.
     """
 
     config: Settings = field(default_factory=Settings)
@@ -71,6 +92,7 @@ class RankPlan:
     may_choose_ranks: bool = False
     has_found_run: bool = False
     files: OutputLocation | None = None
+    disks: tuple[NodeDisk, ...] = ()
 
     @property
     def is_in_pool(self) -> bool:
@@ -79,7 +101,7 @@ class RankPlan:
 
     @property
     def has_single_launcher(self) -> bool:
-        """Whether one launcher runs the lighthouse and all groups, which therefore have one run directory."""
+        """Whether one launcher is in charge of all groups, which therefore have one run directory."""
         return self.placement == Local(has_own_lighthouse=True)
 
     @property
@@ -96,6 +118,13 @@ class RankPlan:
     def allows_several_trainings(self) -> bool:
         """Whether the program may begin another training after its first."""
         return self.has_single_launcher and self.config.checkpoint.enable
+
+    def disk_led_by(self, rank_env: RankEnv) -> int | None:
+        """Return the `NodeDisk.node` of the disk whose first rank this is, or None. That of rank 0 is 0."""
+        if not (rank_env.rank and self.disks):
+            return None if rank_env.rank else 0
+        node, local_rank = divmod(rank_env.rank, rank_env.local_size)
+        return node if not local_rank and any(disk.node == node for disk in self.disks) else None
 
     def is_during_launch(self, time_s: float) -> bool:
         """Return whether a Unix time is known to lie after the start of this job."""
@@ -118,6 +147,7 @@ class RankPlan:
             "options": ScriptOptions.from_dict(values["options"]),
             "outputs": values["outputs"] and OutputLocation(**values["outputs"]),
             "files": values.get("files") and OutputLocation(**values["files"]),
+            "disks": tuple(NodeDisk(**disk) for disk in values.get("disks", ())),
             "origins": {key: Origin(number) for key, number in values["origins"].items()},
             "loops": values.get("loops") and LoopPlan.from_dict(values["loops"]),
         }

@@ -65,7 +65,7 @@ class CheckpointLoader:
         self.changes: dict[str, list[Any]] = {}
         self._skipped = list[int]()
         self._received = ExitStack()
-        """Holds this host's copy of a checkpoint that it lacks, until that is loaded."""
+        """Holds this host's copy of a checkpoint that it lacks, until `release_copy`."""
 
     @property
     def stored_step(self) -> int:
@@ -105,8 +105,7 @@ class CheckpointLoader:
         self._skip_incomplete(config.checkpoint.allow_change)
         self.rollbacks = self._ranks.first({u.machine: u.step for u in rollback_log.read_all(self._run_dir)})
         marker = checkpoint_files.done_marker(self._run_dir)  # before the listing: other groups may be about to finish
-        with self._received:
-            saved = self._load_newest(request, load)
+        saved = self._load_newest(request, load)
         if config.checkpoint.store:
             on_rank_zero(lambda: self._store.claim() if self._store else None)
         # Without checkpoints, a group that restarts late must not undo the end that its peers have reached.
@@ -118,6 +117,10 @@ class CheckpointLoader:
                 f"{marker.get('step')}, is missing or superseded"
             )
         return saved
+
+    def release_copy(self) -> None:
+        """Delete this host's copy of the loaded checkpoint. An unchanged loop reads that again until it has arrived."""
+        self._received.close()
 
     def _skip_incomplete(self, allow_change: Collection[str]) -> None:
         """Make the incomplete checkpoints on disk unusable, if the run returns to a complete one."""

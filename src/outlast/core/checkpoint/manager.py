@@ -310,6 +310,7 @@ class CheckpointManager:
                 metadata["barred"] = {**self.loader.rollbacks, **metadata.get("barred", {})}
             return state, metadata
 
+        self.loader.release_copy()
         self.interim.started_at = time.monotonic()
         self.schedule = self.schedule.started(step)
         self._postponed_at = None

@@ -5,7 +5,9 @@ part. Here each rank sends its part directly to every other rank: nothing is sen
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -24,6 +26,16 @@ def set_timeout(group: ProcessGroup, timeout: timedelta) -> None:
     """
     group.set_timeout(timeout)
     _TIMEOUTS[group.group_name] = timeout
+
+
+def default_group_timeout_s() -> float:
+    """Return the timeout with which a script has created the default process group, or 0 if that isn't known."""
+    group: Any = dist.group.WORLD
+    timeouts = [timedelta()]
+    for device in group._device_types if group else ():
+        with suppress(AttributeError, RuntimeError):  # torch has no public getter, and not every backend has options
+            timeouts.append(group._get_backend(device).options._timeout)
+    return max(timeouts).total_seconds()
 
 
 class _BufferAllocator:

@@ -110,13 +110,13 @@ _RUN_DIR = _compile(
             r"command\.sha256|undone\.jsonl|reopened\.json|undivided_evaluation|lighthouse\.db(?:-wal|-shm)?",
             r"launch\.lock|launch(?:-[\w.-]+)?\.sock|job(?:-[\w.-]+\.[gn]\d+)?\.json",
             r"logs/(?:g\d+(?:\.\d+)?|lighthouse|template|alerts|page)\.log",
-            r"events/\.sent|checkpoints/\.(?:sending|fetching)\.lock|after_training/[\w.-]*lock",
+            r"events/\.sent|checkpoints/\.(?:sending|fetching)\.lock|(?:after_training|turn)/[\w.-]*lock",
             r"start/created\.jsonl|start/output-dirs/[0-9a-f]+|(?:start|main_process)/[\w.-]+/values\.json|starting_point/copy/.+",
             r"trainer/(?:facts|start)\.json|torchtitan/start\.json|data-positions/[0-9a-f]{16}-rank-\d+/shard-\d+/\d+",
             r"written/[0-9a-f]+(?:\.\w+)*\.(?:jsonl|lock|requested)",
-            r"(?:after_training/)?users/[\w-]*[0-9a-f]{16}\.json",
+            r"(?:after_training/|turn/)?users/[\w-]*[0-9a-f]{16}\.json",
             r"written/[0-9a-f]+\.prefetched/[0-9a-f]+",
-            r"written/(?:arrival|(?:manifests|kept|undone|original|elsewhere)/.+)",
+            r"written/(?:arrival|disk|(?:manifests|kept|undone|original|elsewhere|nodes)/.+)",
             r"preparation/\w+\.lock|checkpoints/\.held/.+",
             rf"hangs/{_MEMBER}\.\d+\.json",
             rf"machines/(?:{_POOL_FILES})",
@@ -133,7 +133,7 @@ _IN_PASSING = re.compile(rf"(?:.*/)?\..*|{_TRAINING}(?:{_STEP}.*|(?:{_ARCHIVE}|s
 _DIRECTORIES = {
     *("after_training", "checkpoints", "data-positions", "events", "hangs", "hash_seed", "logs", "machines"),
     *("main_process", "other_sites", "preparation", "programs", "restarts", "start", "torchtitan", "trainer"),
-    *("trainings", "users"),
+    *("trainings", "turn", "users"),
 }
 
 

@@ -128,6 +128,11 @@ class LaunchOptions:
         return self.front_end.name == SCRIPT
 
     @property
+    def has_one_spanning_group(self) -> bool:
+        """Whether a script runs as a single group on several hosts, as it would under torchrun."""
+        return self.is_script and self.nodes > 1 and self.groups == 1
+
+    @property
     def has_own_run_dir(self) -> bool:
         """Whether other hosts take part that don't share the run directory."""
         return bool(self.lighthouse) or self.uses_store

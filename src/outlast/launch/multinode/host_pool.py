@@ -1,24 +1,36 @@
 """Runs this host's share of a replica group that spans several hosts. `roster` makes the decisions."""
 
 import contextlib
+import json
 import secrets
 import signal
 import socket
 import time
+from collections.abc import Mapping
+from dataclasses import asdict, replace
 from functools import partial
+from typing import Any
 
+from outlast.config.context.loop_plan import LoopPlan
 from outlast.core.network.keys import JobKey
 from outlast.core.run_dir import checkpoint_files
-from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, StorageError
+from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, StorageError
+from outlast.launch.command_line.options import LaunchOptions
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.multinode import roster as transitions
 from outlast.launch.multinode.liveness import MIN_LOST_S, LivenessMonitor
+from outlast.launch.multinode.node_role import NodeRole
 from outlast.launch.multinode.roster import Ending, Group, Host, HostExit, Layout, Roster
 from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import SharedFiles
+from outlast.launch.outputs.restarts import node_files
 from outlast.launch.replicas import restart_policy
 from outlast.launch.replicas.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replicas.replica_process import ReplicaGroup
+from outlast.launch.replicas.restart_policy import LaunchResult
+from outlast.launch.replicas.start_requests import RequestReader
+from outlast.launch.start_files import StartFiles
+from outlast.programs.records.loop_files import LOOPS, read_loop_plan, write_loop_plan
 from outlast.utils.host.sockets import address_of, listen
 from outlast.utils.processes.rank_env import RENDEZVOUS_ID, torchrun_variables
 
@@ -40,24 +52,36 @@ class HostPool(ReplicaPool):
         loop: The launcher's event loop.
         job: What all groups share.
         files: The files that all launchers share.
-        key: The job's key.
+        token: The job's token.
+        role: This host's part in a script's only group. None for any other launch.
     """
 
-    def __init__(self, loop: EventLoop, job: JobSpec, files: SharedFiles, key: JobKey) -> None:
+    def __init__(self, loop: EventLoop, job: JobSpec, files: SharedFiles, token: str, role: NodeRole | None) -> None:
         super().__init__(loop, job)
+        self._role = role
+        self._token = token
         ft = self.options.config.fault_tolerance
         self._id = loop.events.path.stem
         layout = Layout(self.options.nodes, self.options.ranks, self.options.groups)
         self._lost_s = max(MIN_LOST_S, 2 * ft.detection_s)
         address = address_of(ft.interface) if ft.interface else ft.host
         try:
-            self._liveness = LivenessMonitor(files, key, self._id, address, ft.ports)
+            self._liveness = LivenessMonitor(files, JobKey.from_token(token), self._id, address, ft.ports)
         except OSError as e:
             raise StorageError(f"cannot write {files.location}: {e.strerror or e}") from None
         self._files = files
         self._file = RosterFile(files)
         self._me = Host(self._id, f"{socket.gethostname()} ({address})", address, self._liveness.port, layout)
+        if role:
+            self._me = replace(self._me, disk=role.disk, step=checkpoint_files.newest_unverified_step(job.run_dir.path))
+            self._liveness.listener.services[node_files.SERVICE] = self._serve_files
         self._has_joined = self._is_dismissed = False
+        self._prepared = ""
+        """The incarnation for which `role` has prepared this host."""
+        self._new_loops: LoopPlan | None = None
+        """The plan that a rank of this host has asked for, until rank 0's host knows of it."""
+        self._awaits_result = False
+        """Whether the script has succeeded on all hosts, which learn of that only once this one has stored it."""
         self._store: socket.socket | None = None
         """While this host is ready, the socket for the rendezvous store, in case it gets rank 0."""
         self._sync_at_s = 0.0
@@ -85,6 +109,28 @@ class HostPool(ReplicaPool):
         """What this host is waiting for, or else the progress bar that a rank is drawing, or ""."""
         return self._status or super().bar
 
+    @property
+    def is_in_charge(self) -> bool:
+        """Whether this host has rank 0 of a script's only group."""
+        return bool(self._role and self._role.is_in_charge)
+
+    @property
+    def files(self) -> StartFiles | None:
+        """Puts the script's files aside, while this host looks after those of its disk."""
+        return self._role.files if self._role else None
+
+    def dismiss(self) -> None:
+        """End the group on all its hosts, and stay out of the next one until `start_over`."""
+        self._is_dismissing = True
+
+    def start_over(self, options: LaunchOptions, loops: LoopPlan | None) -> None:
+        """Let this host be placed again. All hosts must keep their options, so only the plan may change."""
+        if self.is_in_charge:
+            self._job = replace(self._job, plan=replace(self._job.plan, loops=loops))
+        self._is_dismissing = False
+        for member in (member for group in self.groups for member in group.members):
+            member.output.requests = RequestReader()
+
     def poll(self, now_s: float) -> None:
         """Exchange this host's state with the roster, and start or kill ranks accordingly."""
         if self._has_joined and now_s >= self._sync_at_s:
@@ -98,11 +144,16 @@ class HostPool(ReplicaPool):
                 self._storage_error = error
         super().poll(now_s)
 
-    def close(self) -> None:
-        """Kill this host's ranks, and leave the roster."""
+    def leave_run(self, end: LaunchResult) -> None:
+        """Leave the roster. If the other hosts wait for this one to store the results, tell them whether it has."""
         result = restart_policy.end_of_run(g.outcome for g in self.groups) if self.groups else None
-        super().close()
         with contextlib.suppress(OSError, StorageError):  # the others then find this host lost
+            if self._awaits_result and end.code in (EXIT_OK, EXIT_FAILED):
+                code = EXIT_FAILED_AFTER_TRAINING if end.code else EXIT_OK
+                report = HostExit(self._id, 0, code, end.reason if code else "")
+                self._file.update(partial(transitions.report_exit, report=report))
+            elif self._awaits_result or (self.is_in_charge and end.code == EXIT_REFUSED):
+                result = end
             self._file.update(partial(transitions.remove, host=self._id, detail=f"{self._me.name} left", result=result))
         self._release_store()
         self._liveness.close()
@@ -118,19 +169,24 @@ class HostPool(ReplicaPool):
         self._remove_lost_hosts()
         if self.is_active():
             self._follow_group(self.groups[0], now_s)
-        if not self.is_active() and not self.ending and self._file.update(partial(transitions.join, host=self._me)):
+            return  # so that the supervisor can act on the group's end before this host is placed again
+        if self._awaits_result:
+            return
+        if not self.ending and self._file.update(partial(transitions.join, host=self._me)):
             self._release_store()  # a host that was taken for lost starts afresh
+            if self._role:
+                self._role.give_up()
         if not (me := self._file.read().host(self._id)):
             return
-        for ending in me.endings if not self.is_active() else ():
+        for ending in me.endings:
             self._report_death(ending, 0.0)  # of a group that has no host left
             self._file.update(partial(transitions.acknowledge, host=self._id, ending=ending))
         if me.result:
             self._dismiss(me.result)
-        elif not self.is_active() and not self.ending and all(g.state == "waiting" for g in self.groups):
+        elif not (self.ending or self._is_dismissing) and all(g.state == "waiting" for g in self.groups):
             self._seek_group(me, now_s)
 
-    def _dismiss(self, result: restart_policy.LaunchResult) -> None:
+    def _dismiss(self, result: LaunchResult) -> None:
         if result.code != EXIT_OK:
             self.fatal_error = self.fatal_error or result
         elif not self._is_dismissed:
@@ -165,12 +221,47 @@ class HostPool(ReplicaPool):
                 self._file.update(partial(transitions.update_host, host=self._id, store_port=port))
             reachable = {host for host, seen in self._liveness.observed.items() if not seen.unreachable_s}
             incarnation = secrets.token_hex(4)
-            self._file.update(lambda roster: transitions.form_group(roster, self._id, reachable, incarnation))
+            cut_off = self._unreachable(0.0)
+            self._file.update(lambda roster: transitions.form_group(roster, self._id, reachable, incarnation, cut_off))
         roster = self._file.read()
         if group := roster.group_of(self._id):
-            self._start_ranks(roster, group)
-        elif now_s > self._idle_since_s + PATIENCE_S:
+            if not self._role or self._prepare(self._role, roster, group):
+                self._start_ranks(roster, group)
+            return
+        if self._role and roster.groups:
+            self._role.give_up()
+        if now_s > self._idle_since_s + PATIENCE_S:
             self._wait(roster, me, now_s)
+
+    def _prepare(self, role: NodeRole, roster: Roster, placed: Group) -> bool:
+        """Give this host its role in a script's group, and return whether its ranks may start."""
+        index = placed.hosts.index(self._id)
+        if placed.exits:  # the group has ended before this host has started its ranks
+            rank = self._me.layout.ranks_of(index)[0]
+            report = HostExit(self._id, rank, -signal.SIGKILL, cause="peer")
+            self._file.update(partial(transitions.report_exit, report=report))
+            return False
+        hosts = [host for host in map(roster.host, placed.hosts) if host]
+        first_here = next(host for host in hosts if host.disk == role.disk)
+        if not {placed.hosts[0], first_here.id} <= {*placed.prepared, self._id}:
+            return False
+        if self._prepared != placed.incarnation:
+            loops = LoopPlan.from_dict(placed.loops) if placed.loops else None
+            self._job = replace(self._job, plan=role.take_place(hosts, index, self._job.plan, loops))
+            self._prepared = placed.incarnation
+            if role.files and not role.is_in_charge and self._has_own_run_dir(hosts[0]):
+                (self._run_dir.path / LOOPS).unlink(missing_ok=True)
+        if first_here.id == self._id:
+            self._file.update(partial(transitions.mark_prepared, host=self._id, loops=_as_json(self._job.plan.loops)))
+        return True
+
+    def _has_own_run_dir(self, first: Host) -> bool:
+        return first.disk.rpartition("-")[0] != self._me.disk.rpartition("-")[0]
+
+    def _serve_files(self, sock: socket.socket, arguments: Mapping[str, Any]) -> None:
+        if self._role and (server := self._role.server):
+            server.serve(sock, arguments)
+        sock.close()
 
     def _wait(self, roster: Roster, me: Host, now_s: float) -> None:
         reason = transitions.waiting_reason(roster, me, self._unreachable(PATIENCE_S))
@@ -184,7 +275,7 @@ class HostPool(ReplicaPool):
             steps = self.options.config.training.steps
             if done and steps in (done.get("step"), None):  # a script sets its own
                 self._loop.log(f"the run has finished, and no group has formed within {FINISHED_WAIT_S:g} s")
-                self._dismiss(restart_policy.LaunchResult(EXIT_OK, "finished"))
+                self._dismiss(LaunchResult(EXIT_OK, "finished"))
 
     def _start_ranks(self, roster: Roster, placed: Group) -> None:
         layout = self._me.layout
@@ -222,6 +313,12 @@ class HostPool(ReplicaPool):
         """Tell the group's other hosts about this one's ranks, and act on what they have reported."""
         has_exited = all(member.state == "out" for member in group.members)
         if placed := self._file.read().group_of(self._id):
+            self._look_for_new_loops(placed)
+            if self._is_dismissing or self._new_loops:
+                group.signal(signal.SIGKILL)
+            elif has_exited and self.is_in_charge and not _has_failure(group, placed):
+                self._finish(group, placed)
+                return
             self._publish(group, placed, has_exited=has_exited)
         roster = self._file.read()
         if placed := roster.group_of(self._id):
@@ -231,6 +328,30 @@ class HostPool(ReplicaPool):
         else:
             endings = me.endings if (me := roster.host(self._id)) else ()
             self._conclude(group, next((e for e in endings if e.group.incarnation == group.incarnation), None))
+
+    def _look_for_new_loops(self, placed: Group) -> None:
+        """Notice a rank's request for another plan, if rank 0's host can't see it."""
+        first = self._file.read().host(placed.hosts[0])
+        if self.files and first and self._has_own_run_dir(first):
+            self._new_loops = read_loop_plan(self._run_dir.path)
+
+    def _finish(self, group: ReplicaGroup, placed: Group) -> None:
+        """End the launch of rank 0's host, once the script has succeeded on the others too."""
+        assert self._role
+        if len(placed.exits) < len(placed.hosts) - 1:
+            self._status = f"waiting for the other hosts of {group.name} to finish"
+            return
+        report = HostExit(self._id, 0, EXIT_OK)
+        try:
+            self._role.collect_results(self._token)
+        except OSError as e:
+            report = HostExit(self._id, 0, EXIT_FAILED, f"cannot copy the other hosts' results: {e}")
+            group.exits = [(report.rank, report.code, report.detail)]
+            self._file.update(partial(transitions.report_exit, report=report))
+            return
+        self._awaits_result = True
+        ended = replace(placed, exits=(*placed.exits, report))
+        self._conclude(group, Ending(ended, is_reporter=True, lacks_hosts=False))
 
     def _publish(self, group: ReplicaGroup, placed: Group, *, has_exited: bool) -> None:
         if group.terminate:
@@ -243,6 +364,8 @@ class HostPool(ReplicaPool):
         cut_off = [h.name for h in roster.hosts if h.id in placed.hosts and h.id in self._unreachable(limit_s)]
         if cut_off and time.monotonic() > self._placed_at_s + limit_s:  # an outage may have ended since the last probe
             report = transitions.lost_exit(placed, self._me, f"{self._me.name} cannot reach {', '.join(cut_off)}")
+        elif has_exited and (self._is_dismissing or self._new_loops):
+            report = HostExit(self._id, group.members[0].rank, -signal.SIGKILL, "", "again", _as_json(self._new_loops))
         elif has_exited:
             local = [e for e in group.exits if any(e[0] == member.rank for member in group.members)]
             if local:
@@ -273,6 +396,10 @@ class HostPool(ReplicaPool):
     def _conclude(self, group: ReplicaGroup, ending: Ending | None) -> None:
         """Act on the end of this host's group. Without a notice, the others took this host for lost."""
         self._finish_events(group)
+        self._new_loops = None
+        if ending and transitions.root_cause(ending.group).cause == "again" and not self.ending:
+            self._start_again(group, ending.group)
+            return
         decision = restart_policy.RestartDecision("restart", "the other hosts took this one for lost", 0.0)
         reason = decision.reason
         if ending:
@@ -280,6 +407,8 @@ class HostPool(ReplicaPool):
             if transitions.counts_as_failure(ending.group):
                 self._note_error(group, cause.rank, cause.code, cause.detail)
                 self._count_failure(group, cause.code)
+                if cause.code == EXIT_FAILED and self.files and not self.ending:
+                    self.files.on_failure()
             decision = transitions.after_ending(ending.group, self._id, group.failures)
             reason = self._describe(ending.group, decision.reason)
             group.exits = [(e.rank, e.code, e.detail) for e in ending.group.exits]
@@ -292,6 +421,18 @@ class HostPool(ReplicaPool):
             group.exits = []  # a later stop of this host loses none of that group's steps
         self._idle_since_s = time.monotonic()
         self._status = ""
+
+    def _start_again(self, group: ReplicaGroup, ended: Group) -> None:
+        """Make this host ready after a start that a rank has asked to repeat, which is no incident."""
+        self._handled.add(ended.incarnation)
+        self._release(group)
+        group.state = "waiting"
+        group.exits = []
+        group.spawns = max(0, group.spawns - 1)
+        self._idle_since_s = time.monotonic()
+        loops = next((report.loops for report in ended.exits if report.loops), None)
+        if loops and self.is_in_charge and not self._is_dismissing:  # `LoopWatcher` finds it there
+            write_loop_plan(self._run_dir.path, LoopPlan.from_dict(loops))
 
     def _describe(self, group: Group, reason: str) -> str:
         cause = transitions.root_cause(group)
@@ -324,3 +465,12 @@ class HostPool(ReplicaPool):
                 reason=reason,
             )
         self._handled.add(group.incarnation)
+
+
+def _has_failure(group: ReplicaGroup, placed: Group) -> bool:
+    """Return whether any rank of a group has exited with a code other than 0, here or on another host."""
+    return any(code for _, code, _ in group.exits) or any(report.code for report in placed.exits)
+
+
+def _as_json(loops: LoopPlan | None) -> dict[str, Any] | None:
+    return json.loads(json.dumps(asdict(loops))) if loops else None

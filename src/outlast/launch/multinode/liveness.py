@@ -86,7 +86,7 @@ class LivenessMonitor:
         self._key = key
         sock = listen(address, ports)
         self.port: int = sock.getsockname()[1]
-        self._listener = Listener(sock, host, key)
+        self.listener = Listener(sock, host, key)
         self._closed = threading.Event()
         for target in (self._touch, self._observe):
             threading.Thread(target=target, name="liveness", daemon=True).start()
@@ -118,6 +118,6 @@ class LivenessMonitor:
     def close(self) -> None:
         """Stop answering and observing, and remove the heartbeat file."""
         self._closed.set()
-        self._listener.close()
+        self.listener.close()
         with contextlib.suppress(OSError):
             self._files.remove(f"alive/{self._id}")

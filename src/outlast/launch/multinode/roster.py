@@ -13,7 +13,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_UNSAVED, PEER_FAILED
+from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_UNSAVED, PEER_FAILED
 from outlast.launch.replicas import restart_policy
 from outlast.launch.replicas.restart_policy import FailureStreak, LaunchResult, RestartDecision
 
@@ -48,14 +48,16 @@ class HostExit:
         code: Its exit code. A negative code is a signal number.
         detail: Its last line of output, or what happened to the host.
         cause: "exit" if it ended by itself, "requested" after `outlast kill`, "lost" if the host is gone or cut off,
-            and "peer" if its launcher killed it because of another host.
+            "peer" if its launcher killed it because of another host, and "again" if the script must start again.
+        loops: The `LoopPlan` with which it must, as JSON, if that is new.
     """
 
     host: str
     rank: int
     code: int
     detail: str = ""
-    cause: Literal["exit", "requested", "lost", "peer"] = "exit"
+    cause: Literal["exit", "requested", "lost", "peer", "again"] = "exit"
+    loops: dict[str, Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,8 @@ class Group:
         pid: The process id of rank 0, or 0 until it is known.
         exits: The hosts' reports so far.
         is_draining: Whether one of its hosts was asked to stop, so that all ranks should stop gracefully.
+        prepared: The hosts that have put a script's files aside for this start; see `node_role`.
+        loops: The `LoopPlan` of that script as JSON, once the first host is among those.
     """
 
     number: int
@@ -81,6 +85,8 @@ class Group:
     pid: int = 0
     exits: tuple[HostExit, ...] = ()
     is_draining: bool = False
+    prepared: tuple[str, ...] = ()
+    loops: dict[str, Any] | None = None
 
     def has_exited(self, host: str) -> bool:
         """Return whether a host's ranks are known to have ended."""
@@ -115,6 +121,9 @@ class Host:
         store_port: While it is ready for a group, the port that it has reserved for the rendezvous store. Otherwise 0.
         endings: Notices that it hasn't acted on yet.
         result: How the run has ended, once this host is no longer needed.
+        disk: See `NodeRole.disk`.
+        step: The step of the newest checkpoint that its disk had when it was launched.
+        index: Its place in the run's only group, until that is formed without it.
     """
 
     id: str
@@ -125,6 +134,9 @@ class Host:
     store_port: int = 0
     endings: tuple[Ending, ...] = ()
     result: LaunchResult | None = None
+    disk: str = ""
+    step: int = 0
+    index: int | None = None
 
 
 @dataclass(frozen=True)
@@ -162,7 +174,8 @@ class Roster:
             return LaunchResult(**d) if d else None
 
         def group(d: dict[str, Any]) -> Group:
-            return replace(Group(**d), hosts=tuple(d["hosts"]), exits=tuple(HostExit(**e) for e in d["exits"]))
+            exits = tuple(HostExit(**e) for e in d["exits"])
+            return replace(Group(**d), hosts=tuple(d["hosts"]), exits=exits, prepared=tuple(d.get("prepared", ())))
 
         def host(d: dict[str, Any]) -> Host:
             endings = tuple(replace(Ending(**e), group=group(e["group"])) for e in d["endings"])
@@ -191,31 +204,62 @@ def update_group(roster: Roster, host: str, **changes: Any) -> Roster:
     return replace(roster, groups=tuple(replace(g, **changes) if host in g.hosts else g for g in roster.groups))
 
 
+def mark_prepared(roster: Roster, host: str, loops: dict[str, Any] | None) -> Roster:
+    """Let the ranks start that wait for a host's disk, or for the first host's plan."""
+    group = roster.group_of(host)
+    if not group or host in group.prepared:
+        return roster
+    loops = loops if host == group.hosts[0] else group.loops
+    return update_group(roster, host, prepared=(*group.prepared, host), loops=loops)
+
+
 def acknowledge(roster: Roster, host: str, ending: Ending) -> Roster:
     """Remove a notice that a host has acted on."""
     me = roster.host(host)
     return update_host(roster, host, endings=tuple(e for e in me.endings if e != ending)) if me else roster
 
 
-def form_group(roster: Roster, host: str, reachable: Collection[str], incarnation: str) -> Roster:
+def form_group(
+    roster: Roster, host: str, reachable: Collection[str], incarnation: str, unreachable: Collection[str] = ()
+) -> Roster:
     """Place a host in a new group, if a group number is free and it is among the first of enough ready hosts.
+
+    The hosts of a run's only group keep their places, because their disks have the checkpoint and the script's files.
+    So a spare waits until each of them is ready or has left, which a stopped one does after its last upload.
 
     Args:
         roster: The current roster.
         host: The id of the host that asks.
         reachable: The ids of the other hosts that have just answered it.
         incarnation: An id for the new group.
+        unreachable: The ids of those that haven't. The rest have yet to be asked.
     """
     if not (me := roster.host(host)):
         return roster
     ready = [h for h in roster.unplaced() if h.store_port and not h.result and h.layout == me.layout]
-    chosen = [h for h in ready if h is me or h.id in reachable][: me.layout.nodes]
+    ready = [h for h in ready if h is me or h.id in reachable]
+    if any(h.index is not None and not (h in ready or h.result or h.id in unreachable) for h in roster.unplaced()):
+        return roster
+    chosen = sorted(ready, key=lambda h: h.index is None)[: me.layout.nodes]
     numbers = set(range(me.layout.groups)) - {g.number for g in roster.groups}
     if not numbers or len(chosen) < me.layout.nodes or me not in chosen:
         return roster
+    chosen = _in_rank_order(chosen)
     group = Group(min(numbers), incarnation, tuple(h.id for h in chosen), chosen[0].address, chosen[0].store_port)
-    hosts = tuple(replace(h, store_port=0) if h.id in group.hosts else h for h in roster.hosts)
-    return replace(roster, hosts=hosts, groups=(*roster.groups, group))
+    hosts = list[Host]()
+    for h in roster.hosts:
+        if h.id in group.hosts:
+            hosts.append(replace(h, store_port=0, index=group.hosts.index(h.id) if me.layout.groups == 1 else None))
+        else:
+            hosts.append(replace(h, index=None))
+    return replace(roster, hosts=tuple(hosts), groups=(*roster.groups, group))
+
+
+def _in_rank_order(hosts: list[Host]) -> list[Host]:
+    """Keep each host's earlier place. Of the others, the one with the newest checkpoint gets the first free place."""
+    known = {h.index: h for h in hosts if h.index is not None}
+    others = iter(sorted((h for h in hosts if h.index is None), key=lambda h: -h.step))
+    return [known.get(index) or next(others) for index in range(len(hosts))]
 
 
 def report_exit(roster: Roster, report: HostExit, witness: str = "") -> Roster:
@@ -238,7 +282,12 @@ def report_exit(roster: Roster, report: HostExit, witness: str = "") -> Roster:
     for index, host in enumerate(notified):
         ending = Ending(group, is_reporter=index == 0, lacks_hosts=len(roster.unplaced()) < len(group.hosts))
         roster = update_host(roster, host.id, endings=(*host.endings, ending))
-    if root_cause(group).code in (EXIT_OK, EXIT_FAILED_AFTER_TRAINING):
+    cause = root_cause(group)
+    if cause.code == EXIT_FAILED_AFTER_TRAINING and group.prepared:  # the spares of a script's only group
+        detail = f" ({cause.detail})" if cause.detail else ""
+        reason = f"all steps are trained, but g{group.number} failed after the training loop{detail}"
+        return _dismiss(roster, LaunchResult(EXIT_FAILED, reason))
+    if cause.code in (EXIT_OK, EXIT_FAILED_AFTER_TRAINING):
         return _dismiss(roster, LaunchResult(EXIT_OK, "finished"))
     return roster
 
@@ -286,6 +335,7 @@ def root_cause(group: Group) -> HostExit:
         return (
             e.code not in (EXIT_REFUSED, EXIT_UNSAVED),
             e.cause != "lost",
+            e.cause != "again",
             e.cause != "requested",
             restart_policy.peer_grace_s(e.code) is None,
             e.cause == "peer",
@@ -313,6 +363,8 @@ def after_ending(group: Group, host: str, streak: FailureStreak) -> RestartDecis
     cause = root_cause(group)
     if cause.cause == "lost":
         return RestartDecision("restart", "lost a host", 0.0)
+    if cause.cause == "again":
+        return RestartDecision("restart", "starting the script again", 0.0)
     decision = restart_policy.after_exit(cause.code, streak, chaos=cause.cause == "requested")
     if group.is_draining and decision.outcome in ("stopped", "restart", "given up"):
         return RestartDecision("restart", f"{restart_policy.describe_exit(cause.code)} after a host was stopped", 0.0)

@@ -21,6 +21,9 @@ from outlast.utils.files import bounded_json
 KEPT_VERSIONS = 100
 """Number of versions whose contents are kept."""
 BACKGROUND_INTERVAL_S = 1.0
+HURRIED_INTERVAL_S = 0.1
+HURRIED_S = 5.0
+"""For this long after a change, further ones are likely, as while a group restarts."""
 
 
 class RosterFile:
@@ -36,6 +39,7 @@ class RosterFile:
         self._known = 0, Roster()
         """The newest version that this host has seen."""
         self._is_polled = False
+        self._changed_at_s = 0.0
         self._error: Exception | None = None
 
     def read_in_background(self) -> None:
@@ -43,7 +47,10 @@ class RosterFile:
 
         def poll() -> None:
             while True:
-                time.sleep(BACKGROUND_INTERVAL_S)
+                due_s = time.monotonic() + BACKGROUND_INTERVAL_S
+                time.sleep(HURRIED_INTERVAL_S)
+                while self._changed_at_s + HURRIED_S < time.monotonic() < due_s:
+                    time.sleep(HURRIED_INTERVAL_S)
                 try:
                     self._load()
                     self._error = None
@@ -104,6 +111,7 @@ class RosterFile:
         with self._lock:
             if version > self._known[0]:
                 self._known = version, roster
+                self._changed_at_s = time.monotonic()
 
     def _find_newer(self, version: int) -> tuple[int, str] | None:
         """Find the newest later version in a logarithmic number of lookups. A directory listing may be stale."""

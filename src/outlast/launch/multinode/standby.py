@@ -64,7 +64,7 @@ class Standby:
                 self._loop.log(f"warning: this host repeats work, because {conflict}")
             self._has_warned = True
         elif conflict and not self._loop.progress.has_finished and self._pool.present():
-            self._loop.log(f"warning: this host waits, because {conflict}")
+            self._report_wait(conflict)
             self._stop_groups(is_behind=not self._lease.has_held)
 
     def _compare_after_absence(self) -> None:
@@ -84,8 +84,11 @@ class Standby:
             self._adopted = training, stored_step
             self._loop.log(f"this host is at step {step}, but another launch has meanwhile stored step {stored_step}")
             if self._lease.conflict:
-                self._loop.log(f"warning: this host waits, because {self._lease.conflict}")
+                self._report_wait(self._lease.conflict)
             self._stop_groups(is_behind=True)
+
+    def _report_wait(self, conflict: str) -> None:
+        self._loop.log(conflict if self._lease.expects_spares else f"warning: this host waits, because {conflict}")
 
     def _stop_groups(self, is_behind: bool) -> None:
         if self._outputs:

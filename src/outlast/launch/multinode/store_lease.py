@@ -21,6 +21,7 @@ from dataclasses import asdict, dataclass, replace
 from outlast.config.context.placement import Local, Placement, RayCluster, SharedDirectory, SharedStore
 from outlast.config.store_urls import is_hub_bucket
 from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.launch.multinode.spare_hosts import describe_spare
 from outlast.utils.background import run_briefly, run_with_timeout
 from outlast.utils.files import bounded_json
 from outlast.utils.files.owner_death import OwnerTimeout, Silence, is_dead
@@ -127,6 +128,7 @@ class StoreLease:
         self._log = log
         self._me = LeaseRecord(secrets.token_hex(8), socket.gethostname(), pool)
         self._view = LeaseView()
+        self.expects_spares = False
         self.has_held = False
         """Whether this launcher has ever held the lease."""
         self.num_absences = 0
@@ -142,6 +144,11 @@ class StoreLease:
         """Begin to poll the lease in the background."""
         self._thread.start()
 
+    def leave_pool(self) -> None:
+        """Take turns with the other launchers of this one's pool, which is no mistake of the user's."""
+        self._me = replace(self._me, pool="")
+        self.expects_spares = True
+
     def accept(self) -> None:
         """Note that the store holds this launch's run. A launch of another run must neither write there nor wait."""
         if not self._is_accepted:
@@ -153,6 +160,8 @@ class StoreLease:
         """Why this launch should not train now, and what the user can do about it, or ""."""
         if not (self._is_accepted and (rival := self._view.rival)):
             return ""
+        if self.expects_spares:
+            return describe_spare(rival.host)
         return f"another launch, on {rival.host}, is training the run in {self._store()} without this one: {_REMEDY}"
 
     def poll(self) -> None:
@@ -201,6 +210,8 @@ class StoreLease:
 
     def _report_waiting_launch(self) -> None:
         """Warn if another launcher has begun to wait since this one took the lease."""
+        if self.expects_spares:
+            return
         holder = self._view.holder
         previous = self._waiting
         self._waiting = self._read(WAITING)

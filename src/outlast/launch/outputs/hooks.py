@@ -10,7 +10,6 @@ from functools import cache, partial
 from outlast.config import Settings
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.placement import Local
-from outlast.config.context.rank_plan import OutputLocation
 from outlast.core.events import rollback_log
 from outlast.core.store.client.remote_fs import describe_error
 from outlast.core.store.client.retries import backoff, retry
@@ -264,13 +263,13 @@ def unstored_models() -> list[str]:
 
 
 def _unstored_files() -> dict[str, LocalFile]:
-    location = launch_context.plan.outputs
-    return _saved_models(location).unstored() if location else {}
+    journal = Journal.of_this_rank()
+    return _saved_models(journal).unstored() if journal else {}
 
 
 @cache
-def _saved_models(location: OutputLocation) -> SavedModels:
-    return SavedModels(Journal(**vars(location)))
+def _saved_models(journal: Journal) -> SavedModels:
+    return SavedModels(journal)
 
 
 def store_for_next_leader(timeout_s: float) -> bool:

@@ -93,18 +93,20 @@ class Journal(OutputLocation):
     @classmethod
     def of_this_rank(cls) -> "Journal | None":
         """Return the journal of this process's launcher, if that copies outputs."""
-        return cls(**vars(launch_context.plan.outputs)) if launch_context.plan.outputs else None
+        journal = cls.of_this_program()
+        return journal if journal and journal.store else None
 
     @classmethod
     def of_this_program(cls) -> "Journal | None":
         """Return the journal of this process's launcher, even if the run has no store."""
-        location = launch_context.plan.outputs or launch_context.plan.files
+        location = launch_context.plan.files or launch_context.plan.outputs
         return cls(**vars(location)) if location else None
 
     @property
     def file(self) -> Path:
         """The journal's path. Hosts that share a run directory may still have separate disks."""
-        key = xxhash.xxh3_64_hexdigest(ascii((self.store, self.cwd, socket.gethostname())).encode())
+        host = "" if self.is_shared else socket.gethostname()
+        key = xxhash.xxh3_64_hexdigest(ascii((self.store, self.cwd, host)).encode())
         return Path(self.run_dir, "written", f"{key}.jsonl")
 
     @property
@@ -119,7 +121,7 @@ class Journal(OutputLocation):
         """Append records. This never fails, because that would stop training."""
         # The first line break ends a line that a kill or a full disk has cut off.
         data = "".join(f"\n{encode(record)}" for record in records).encode() + b"\n"
-        with self._between_rewrites():
+        with self._between_rewrites(is_alone=self.is_shared):  # appending isn't atomic on NFS
             is_on_disk = not self.has_overflowed and _append(self.file, data)
             if not is_on_disk and self.overflow:
                 _append(Path(self.overflow), data)
@@ -186,10 +188,10 @@ class Journal(OutputLocation):
             yield
 
     @contextmanager
-    def _between_rewrites(self) -> Iterator[None]:
+    def _between_rewrites(self, is_alone: bool = False) -> Iterator[None]:
         with ExitStack() as stack:
             with suppress(OSError):  # then no rewrite can take the lock either
-                stack.enter_context(file_lock(self.lock_file("journal"), REWRITE_TIMEOUT_S, is_shared=True))
+                stack.enter_context(file_lock(self.lock_file("journal"), REWRITE_TIMEOUT_S, is_shared=not is_alone))
             yield
 
 

@@ -42,10 +42,11 @@ def uses_nccl(settings: FaultToleranceSettings) -> bool:
     return settings.enable and settings.process_group == "nccl"
 
 
-def configure_network[S: Settings](config: S, rank_env: RankEnv) -> S:
+def configure_network[S: Settings](config: S, rank_env: RankEnv, has_own_collectives: bool = False) -> S:
     """Resolve the configured network address, restrict connections to it, and return the updated config.
 
-    The collectives of a group on a single host are restricted to loopback.
+    The collectives of a group on a single host are restricted to loopback. If a script `has_own_collectives`, NCCL
+    chooses their algorithm as it does under torchrun.
 
     Raises:
         UserError: The address doesn't belong to this host, or other groups couldn't reach it. The limit on open
@@ -77,7 +78,7 @@ def configure_network[S: Settings](config: S, rank_env: RankEnv) -> S:
                 "host, so other groups couldn't reach this one; set fault_tolerance.host or fault_tolerance.interface"
             )
     _select_interfaces(ft, rank_env)
-    if config.training.accumulation == "float" and config.training.deterministic:
+    if config.training.accumulation == "float" and config.training.deterministic and not has_own_collectives:
         pin_nccl_algorithm()
     return dataclasses.replace(config, fault_tolerance=ft)
 

@@ -167,7 +167,8 @@ def _set_up_process(plan: RankPlan, start: ScriptStart) -> None:
         os.environ[BATCH_MULTIPLIER] = str(start.batch_multiplier)
     host_resources.set_threads(config.training.threads, rank_env)
     retain_freed_memory()
-    launch_context.adopt(replace(plan, config=configure_network(config, rank_env)))
+    has_own_collectives = bool(plan.options.own_resume or (plan.loops and plan.loops.nests))
+    launch_context.adopt(replace(plan, config=configure_network(config, rank_env, has_own_collectives)))
     if UNDER_TORCHRUN not in os.environ:
         host_resources.select_gpus(rank_env, config, plan.options.gpus_per_rank, start)
         _set_up_rendezvous(rank_env)

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from outlast.config.context.loop_plan import LoopPlan
+from outlast.config.context.placement import Local
 from outlast.config.context.rank_plan import RankPlan
 from outlast.core.events import kinds
 from outlast.core.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longest_killed_s
@@ -148,6 +149,16 @@ class ReplicaPool:
         """The run's checkpoint store, or ""."""
         return self._loop.progress.store or self.options.config.checkpoint.store
 
+    @property
+    def is_in_charge(self) -> bool:
+        """Whether this launcher sees the ranks that lead its groups, and so knows how far the script has come."""
+        return True
+
+    @property
+    def files(self) -> StartFiles | None:
+        """Puts a script's files aside for its starts, if this launcher does that."""
+        return self._job.files
+
     def group(self, number: int) -> ReplicaGroup:
         """Return the group with this number."""
         return self.groups[number - self._job.first]
@@ -193,10 +204,15 @@ class ReplicaPool:
         self.groups = []
         self.start()
 
+    def leave_pool(self, files: StartFiles | None) -> None:
+        """Have the next groups act as the run's only ones, although this launcher has begun in a pool."""
+        plan = replace(self._job.plan, placement=Local(), has_unknown_groups=False)
+        self._job = replace(self._job, plan=plan, files=files)
+
     def undo_start(self) -> None:
         """Have the next start see none of the files of the dismissed one, which hasn't trained."""
-        if self._job.files:
-            self._job.files.undo_start()
+        if self.files:
+            self.files.undo_start()
 
     def restart_fork_server(self, variables: Variables) -> None:
         """Replace the fork server with one that imports torch with a script's variables. No group may be active."""
@@ -352,6 +368,9 @@ class ReplicaPool:
         for group in self.groups:
             self._release(group)
         self._close_output(self._fork_server_output)
+
+    def leave_run(self, end: LaunchResult) -> None:
+        """Tell the other hosts of this launcher's group how its launch has ended, once it has put the files back."""
 
     # Groups ----------------------------------------------------------------------------------------
 

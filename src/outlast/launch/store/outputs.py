@@ -65,8 +65,10 @@ class OutputCopier:
     Args:
         journal: This host's journal.
         log: Prints a line. Any thread may call it.
+        is_in_charge: The first value of that attribute. If it is false, the caller opens the journal.
 
     Attributes:
+        is_in_charge: Whether anything is copied. Of the hosts of a run's only group, that is so on rank 0's.
         is_paused: Set it to abandon the periodic copies, which leaves the link to the checkpoint of a stop.
         has_waited: Set it if the groups were stopped while another launch trained the run.
         end: In a pool, knows whether another host has finished the run.
@@ -74,8 +76,9 @@ class OutputCopier:
         results_error: The error if the store lacks a result of the finished run, or "".
     """
 
-    def __init__(self, journal: Journal, log: Callable[[str], object]) -> None:
+    def __init__(self, journal: Journal, log: Callable[[str], object], is_in_charge: bool = True) -> None:
         self.journal = journal
+        self.is_in_charge = is_in_charge
         self.is_paused = self.has_waited = False
         self.end: EndWatcher | None = None
         self.summary = self.results_error = ""
@@ -88,7 +91,8 @@ class OutputCopier:
         self._storage = FileStorage(journal)
         self._known_requests = {each: copy_requests.pending_request(journal, each) for each in get_args(Purpose)}
         """The last requests that need no further answer. At first, those are an earlier launch's."""
-        open_journal(journal)
+        if is_in_charge:
+            open_journal(journal)
         if (file := describe_file(journal.file)) and file.is_private:
             log(
                 "warning: new files here are readable only by their owner, so the store gets none of the script's "
@@ -114,6 +118,8 @@ class OutputCopier:
     def has_outputs(self, has_ended: bool) -> bool:
         """End the periodic copies, and return whether there is a last one. See `finish` for the argument."""
         self.is_paused = True
+        if not self.is_in_charge:
+            return False
         discard_prefetched(self.journal)
         return has_ended or bool(self.journal.read().launch.leaders)
 
@@ -139,7 +145,7 @@ class OutputCopier:
     def _answer_requests(self) -> None:
         while True:
             time.sleep(copy_requests.POLL_S)
-            for purpose, known in self._known_requests.items():
+            for purpose, known in self._known_requests.items() if self.is_in_charge else ():
                 if (request := copy_requests.pending_request(self.journal, purpose)) and request != known:
                     self._known_requests[purpose] = request
                     threading.Thread(target=self._answer, args=(purpose, request), name=purpose, daemon=True).start()
@@ -213,7 +219,7 @@ class OutputCopier:
 
     def _must_wait(self) -> bool:
         """Return whether the periodic copies are paused, or the disk has a start's files instead of the run's."""
-        return self.is_paused or self._storage.is_returning
+        return self.is_paused or not self.is_in_charge or self._storage.is_returning
 
     def _await_next_copy(self, duration_s: float) -> None:
         """Wait until a periodic copy is due, given how long the last one took."""

@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from outlast.config import Settings
 from outlast.config.timeouts import Timeouts
 from outlast.core.parallel import Ranks
+from outlast.core.parallel.collectives import default_group_timeout_s
 from outlast.core.parallel.mesh import MeshLayout
 from outlast.errors import ConfigError
 from outlast.utils.processes.rank_env import RankEnv
@@ -30,7 +31,9 @@ def connect_ranks(config: Settings, device: torch.device) -> Ranks:
             "its own model: launch it with --data-parallel 1 and without --ranks-per-group, or use DDP, FSDP2 or "
             "Accelerate in it"
         )
-    ranks = Ranks(rank_env, device, Timeouts.from_config(config.fault_tolerance).rank_collective)
+    # The other ranks may wait here, instead of in the script's next collective, while rank 0 evaluates for long.
+    timeout_s = max(Timeouts.from_config(config.fault_tolerance).rank_collective, default_group_timeout_s())
+    ranks = Ranks(rank_env, device, timeout_s)
     if ranks.group is not None:
         ranks.layout = MeshLayout(DeviceMesh.from_group(ranks.group, "cpu", mesh_dim_names=("dp",)), ranks.rank)
     return ranks

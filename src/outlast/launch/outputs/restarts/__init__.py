@@ -12,5 +12,7 @@ those of the checkpoint. That applies while one launcher runs all groups, to a s
    `unrestored` ones.
 6. The first step after that is the point of no return. Until then, the launcher can undo the start.
 
+`node_files` extends this to a group whose hosts have separate disks.
+
 `hooks` has what the engine calls. All modules identify a file by its name among the outputs; see `outputs/names.py`.
 """

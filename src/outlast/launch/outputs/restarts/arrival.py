@@ -28,7 +28,7 @@ from outlast.launch.outputs.restarts.storage import (
     refill,
 )
 from outlast.utils.files.atomic_fs import unique_suffix
-from outlast.utils.files.open_files import file_id, files_with_writers
+from outlast.utils.files.open_files import file_id
 from outlast.utils.messages.log import logger
 
 MAX_COPIED_BYTES = 64 << 20
@@ -54,7 +54,7 @@ class Arrival:
         self.manifest = manifest
         self._later = later
         self._is_repeated = is_repeated
-        self._open_files = files_with_writers()
+        self._open_files = storage.open_files()
         self._history = journal.read()
         self._files = RunFiles.of(journal, self._history)
         self._places = RestorePlaces(journal, self._history, manifest.entries)
@@ -254,7 +254,7 @@ def put_back(journal: Journal, storage: FileStorage, areas: Sequence[Area] = ("a
     """Move the files of some areas to their paths. The store needn't get them again because of that."""
     history = journal.read()
     names = {name for area in areas for name in storage.files_in(area)} & history.transfers.keys()
-    open_files = files_with_writers()
+    open_files = storage.open_files()
     if not storage.arrival_marker.exists():
         repeat_renames(journal, storage)
         _join_shared_logs(journal, storage, history)

@@ -45,10 +45,12 @@ class ManifestBuilder:
     Args:
         journal: This host's journal.
         storage: Has the originals.
+        hashes_unordered: Whether the files that keep their newest contents get hashes too, by which they are copied.
     """
 
-    def __init__(self, journal: Journal, storage: FileStorage) -> None:
+    def __init__(self, journal: Journal, storage: FileStorage, hashes_unordered: bool = False) -> None:
         self._journal = journal
+        self._hashes_unordered = hashes_unordered
         self._storage = storage
         self._inherited = Manifest()
         self._unrestored = dict[str, Entry]()
@@ -82,7 +84,7 @@ class ManifestBuilder:
         originals = dict(self._inherited.originals)
         for name, place in self._storage.files_in("original").items():
             if name not in originals and not place.is_symlink():
-                is_stored = name in read and is_restorable_file(name) and not _is_private(place)
+                is_stored = name in read and is_restorable_file(name) and not is_private(place)
                 originals[name] = self._describe_file(Kind.FILE, str(place), place.stat(), None, is_stored)
         in_every_start = {*map(namer.name_of, {*history.prepared, *history.preparing}), *originals}
         for name in in_every_start - entries.keys():
@@ -113,7 +115,7 @@ class ManifestBuilder:
         kind = _kind_of(name, files, earlier)
         if kind is Kind.PREPARED and status.st_size > SMALL_BYTES:
             return Entry(kind, status.st_size, status.st_mtime_ns)  # each start has it, so it isn't worth its hash
-        if kind in (Kind.UNORDERED, Kind.SHARED):
+        if kind is Kind.SHARED or (kind is Kind.UNORDERED and not self._hashes_unordered):
             return Entry(kind, status.st_size, status.st_mtime_ns, is_stored=is_stored)
         return self._describe_file(kind, path, status, earlier, is_stored)
 
@@ -171,7 +173,7 @@ def _tail(path: str, num_bytes: int) -> bytes:
         return file.read(min(num_bytes, _TAIL_BYTES))
 
 
-def _is_private(path: Path) -> bool:
+def is_private(path: Path) -> bool:
     """Return whether a file may be a credential. safetensors makes its files private too, but those are larger."""
     status = path.stat()
     return status.st_size <= MAX_CREDENTIAL_BYTES and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)

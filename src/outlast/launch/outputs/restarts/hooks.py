@@ -2,23 +2,25 @@
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from outlast.config import Settings
+from outlast.config import Settings, job_token
 from outlast.config.context.launch_context import launch_context
-from outlast.errors import DataError, StorageError
+from outlast.config.context.rank_plan import NodeDisk
+from outlast.errors import DataError, StorageError, UserError
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal, note, note_last_prepared, note_training_start
-from outlast.launch.outputs.names import Namer, path_of
+from outlast.launch.outputs.names import Namer, exclude_option, path_of
+from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import Abandoned, Delete, Finished, Role, Write
 from outlast.launch.outputs.restarts.arrival import Arrival, put_back, rebuilt_files
 from outlast.launch.outputs.restarts.capture import ManifestBuilder
-from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, ManifestId
+from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, Manifest, ManifestId, parse_entries
 from outlast.launch.outputs.restarts.observer import observer_of
 from outlast.launch.outputs.restarts.ownership import RunFiles
 from outlast.launch.outputs.restarts.retention import prune_disk
@@ -29,10 +31,12 @@ from outlast.utils.files.open_files import files_open_for_writing, mapped_files,
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.messages.log import logger
+from outlast.utils.processes.rank_env import RankEnv
 from outlast.utils.processes.shutdown import flush_files
 
 if TYPE_CHECKING:
     from outlast.core.parallel import Ranks
+    from outlast.launch.outputs.restarts.node_files import NodeFileClient
 
 ARRIVAL_TURN_S = 3600.0
 """How long a group waits for another one of its host that is restoring the files."""
@@ -72,6 +76,12 @@ class RankFiles:
         self._abandoned = list[Abandoned]()
         self._lost = set[str]()
         """The files of that point that neither this disk nor the store has."""
+        self._stored_nodes: Mapping[str, Any] = {}
+        """On rank 0, the `Manifest.nodes` of that point."""
+        self._node_manifest: Manifest | None = None
+        """On the first rank of another disk, its part of those."""
+        self._token = job_token()  # now, because the script may change its environment
+        self._rank_env = RankEnv.from_env()
 
     # Arrival ---------------------------------------------------------------------------------------
 
@@ -126,7 +136,7 @@ class RankFiles:
             hook()
         self._flush()
         at_end = [int(link.name) for link in writing_descriptors() if _is_at_end(int(link.name))]
-        ranks.all(None)
+        self._share_open_files(ranks)
 
         has_manifest = False
 
@@ -142,10 +152,32 @@ class RankFiles:
                 raise StorageError(f"the script's files of step {self._start.step} can't be restored: {error}") from e
 
         ranks.check_first(restore)
+        if len(launch_context.plan.disks) > 1:
+            self._arrive_on_other_disks(ranks, restore)
         for descriptor in at_end:
             with suppress(OSError):
                 os.lseek(descriptor, 0, os.SEEK_END)
         return ranks.first(has_manifest)
+
+    def _share_open_files(self, ranks: "Ranks") -> None:
+        """Wait for all ranks, and find out which files those on other hosts hold open."""
+        own = [*map(str, files_open_for_writing())] if launch_context.plan.disks else []
+        self._storage.open_elsewhere = [path for paths in ranks.all(own) for path in paths]
+
+    def _arrive_on_other_disks(self, ranks: "Ranks", restore: Callable[[], None]) -> None:
+        """Have the first rank of each disk but rank 0's call `restore` with its part of the manifest."""
+        nodes = ranks.first(self._stored_nodes)
+        node = launch_context.plan.disk_led_by(self._rank_env)
+        error = ""
+        if node:
+            self._node_manifest = Manifest(parse_entries(nodes.get(str(node), {})))
+            try:
+                restore()
+            except UserError as e:
+                error = f"{e.exit_code} {e}"
+        if error := max(ranks.all(error)):
+            code, _, message = error.partition(" ")
+            raise (StorageError if int(code) == StorageError.exit_code else DataError)(message)
 
     def _restore_once(self, is_cancelled: Callable[[], bool]) -> bool:
         """Restore the files, unless another group of this host has."""
@@ -174,7 +206,10 @@ class RankFiles:
             return True
         if not (step or self._has_arrived):
             self._observer.drop_repeated_rows()
-        manifest = self._read_manifest() if step else Manifest()
+        manifest = self._node_manifest or (self._read_manifest() if step else Manifest())
+        if manifest:
+            self._stored_nodes = manifest.nodes
+            manifest = _with_files_of_absent_disks(manifest)
         later = [self._manifests.read(id) or Manifest() for id in self._manifests.ids() if id.training > training]
         for id in self._manifests.ids():
             if id.training == training and id.step > step:
@@ -200,6 +235,8 @@ class RankFiles:
             needed = arrival.restore()
         if journal.store and not self._has_arrived:
             needed = self._use_store(arrival, manifest, needed, is_cancelled)
+        elif arrival and launch_context.plan.disks and not self._has_arrived:
+            needed = self._use_other_hosts(arrival, needed)
         if arrival and not self._has_arrived:
             self._builder.inherit(arrival.manifest, {name: needed[name] for name in needed.keys() - self._lost})
             arrival.remove_substitutes(needed)
@@ -257,6 +294,34 @@ class RankFiles:
             logger.info(f"this host doesn't get {join_some(sorted(stored.barred))}; see `outlast docs files`")
         stored.continue_logs(manifest, self._max_bytes)
         return {name: entry for name, entry in needed.items() if name not in installed}
+
+    def _use_other_hosts(self, arrival: Arrival, needed: dict[str, Entry]) -> dict[str, Entry]:
+        """Get what this disk lacks from rank 0's host, and return the entries that it still does.
+
+        Raises:
+            DataError: A result has been lost with a host.
+        """
+        lacking = needed.keys()
+        if self._node_manifest:
+            places = RestorePlaces(self._journal, self._journal.read(), listed=needed)
+            allowed = {name: entry for name, entry in needed.items() if entry.hash and places.allows(name)}
+            client = self._client(launch_context.plan.disks[0])
+            lacking = (lacking - allowed.keys()) | {
+                *client.restore(allowed, partial(arrival.install, is_disposable=True))
+            }
+        results = (name for name in lacking if needed[name].kind in RESULT_KINDS)
+        if lost := sorted(name for name in results if not path_of(self._journal, name).exists()):
+            raise DataError(
+                f"this host lacks {join_some(lost)}, which the script has written on another one: expected it in a "
+                "directory that the hosts share, or in the working directory of a run with --checkpoint.store; copy it "
+                f"here, or continue without it with {exclude_option(lost)}"
+            )
+        return {name: needed[name] for name in lacking}
+
+    def _client(self, disk: NodeDisk) -> "NodeFileClient":
+        from outlast.launch.outputs.restarts.node_files import NodeFileClient  # a single host loads no code for others
+
+        return NodeFileClient(self._journal, disk, self._token)
 
     def _amend_manifest(self, entries: dict[str, Entry]) -> None:
         """Give the loaded checkpoint's manifest other entries, here and in the store."""
@@ -361,13 +426,20 @@ class RankFiles:
         step_s = (time.monotonic() - self._started_at) / max(1, id.step - self._start.step)
 
         @own_writes()
-        def write() -> None:
+        def write() -> str:
             try:
-                self._manifests.write(id, replace(self._builder.build(), step_s=step_s))
+                disks = launch_context.plan.disks[1:]
+                nodes = {str(disk.node): self._client(disk).keep_results(self._storage) for disk in disks}
+            except OSError as e:
+                return f"the script's files on the group's other hosts can't be copied: {e}"
+            try:
+                self._manifests.write(id, replace(self._builder.build(), step_s=step_s, nodes=nodes))
             except OSError:  # the disk is full, which the checkpoint reports
                 self._manifests.remove(id)
+            return ""
 
-        ranks.wait_first(write)
+        if error := ranks.wait_first(write):
+            raise StorageError(error)
 
     def open_logs(self) -> list[Path]:
         """Return the program's files that this process holds open."""
@@ -421,6 +493,15 @@ class RankFiles:
         if not is_returning and (launch_context.plan.has_single_launcher or self._manifests.checkpoint_steps(1)):
             names = RunFiles.of(self._journal, self._journal.read()).results
         return {str(path_of(self._journal, name)) for name in names}
+
+
+def _with_files_of_absent_disks(manifest: Manifest) -> Manifest:
+    """Return a manifest in which rank 0's disk also has the results of the disks that the group no longer has."""
+    present = {str(disk.node) for disk in launch_context.plan.disks}
+    entries = dict(manifest.entries)
+    for node in sorted(manifest.nodes.keys() - present):
+        entries = {**manifest.nodes[node], **entries}
+    return replace(manifest, entries=entries)
 
 
 def _has_own_loops() -> bool:

@@ -110,24 +110,31 @@ class Manifest:
         entries: The run's files by name.
         originals: The files that were there before the run, and that it has replaced or deleted.
         step_s: The mean duration of the steps that the process had made, which tells what repeating them would cost.
+        nodes: The results on a group's other disks, by `NodeDisk.node` as a string; see `node_files`.
     """
 
     entries: Mapping[str, Entry] = field(default_factory=dict)
     originals: Mapping[str, Entry] = field(default_factory=dict)
     step_s: float = 0.0
+    nodes: Mapping[str, Mapping[str, Entry]] = field(default_factory=dict)
+
+    @property
+    def all_entries(self) -> list[tuple[str, Entry]]:
+        """The names and entries of the files on all disks."""
+        return [item for entries in (self.entries, *self.nodes.values()) for item in entries.items()]
 
     @classmethod
     def parse(cls, data: bytes) -> "Manifest | None":
         """Return the manifest that a file holds, or None if that is damaged."""
         with suppress(ValueError, TypeError, AttributeError, KeyError, OverflowError):
             parts = bounded_json.loads(data, max_bytes=MAX_BYTES)
-            return cls(
-                _parse_entries(parts["entries"]), _parse_entries(parts["originals"]), float(parts.get("step_s", 0.0))
-            )
+            nodes = {node: parse_entries(entries) for node, entries in parts.get("nodes", {}).items()}
+            step_s = float(parts.get("step_s", 0.0))
+            return cls(parse_entries(parts["entries"]), parse_entries(parts["originals"]), step_s, nodes)
         return None
 
 
-def _parse_entries(values: Mapping[str, list[Any]]) -> dict[str, Entry]:
+def parse_entries(values: Mapping[str, list[Any]]) -> dict[str, Entry]:
     """Return the entries in a manifest's JSON. Their names and hashes become paths, and a store is untrusted."""
     entries = dict[str, Entry]()
     for name, (kind, num_bytes, mtime_ns, hash, is_stored, target) in values.items():

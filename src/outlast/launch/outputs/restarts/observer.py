@@ -216,7 +216,7 @@ class FileObserver:
 
     def note_users_rename(self, source: str, target: str) -> bool:
         """Record a rename if the code before training makes it, and the file was there before the run. Return that."""
-        if launch_context.has_begun or not launch_context.plan.has_single_launcher:
+        if launch_context.has_begun or not _may_be_undone():
             return False
         self._history = self._journal.read()
         inode = os.lstat(source).st_ino
@@ -246,7 +246,7 @@ class FileObserver:
         return path in self._history.owned
 
     def _keep(self, paths: Iterable[str], is_deletion: bool) -> None:
-        if not launch_context.plan.has_single_launcher:
+        if not _may_be_undone():
             return
         namer = Namer(self._journal)
         paths = [path for path in paths if not namer.is_excluded(path)]
@@ -320,6 +320,12 @@ class FileObserver:
                 if place.samefile(path):
                     place.unlink()
                     shutil.copy2(path, place)
+
+
+def _may_be_undone() -> bool:
+    """Return whether a later start may need the files that this one has found. A pool's may find the script's loops."""
+    plan = launch_context.plan
+    return plan.has_single_launcher or bool(plan.loops and not plan.loops.obstacle and not launch_context.has_begun)
 
 
 def _is_alone() -> bool:

@@ -23,7 +23,7 @@ def live_manifests(journal: Journal, manifests: Manifests) -> list[Manifest]:
 
 def hashes_in(manifests: list[Manifest]) -> set[str]:
     """Return the hashes of the versions that some manifests name."""
-    return {entry.hash for each in manifests for entry in (*each.entries.values(), *each.originals.values())}
+    return {entry.hash for each in manifests for _, entry in (*each.all_entries, *each.originals.items())}
 
 
 def prune_disk(journal: Journal, storage: FileStorage, manifests: Manifests, resumed: ManifestId | None = None) -> None:

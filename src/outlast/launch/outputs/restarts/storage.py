@@ -24,7 +24,7 @@ import xxhash
 from outlast.config.context.rank_plan import OutputLocation
 from outlast.launch.outputs.names import ASIDE_PREFIX, path_of
 from outlast.utils.files.atomic_fs import unique_suffix
-from outlast.utils.files.open_files import FileId, file_id
+from outlast.utils.files.open_files import FileId, file_id, files_with_writers
 
 SMALL_BYTES = 1 << 20
 """A file of up to this size is copied instead of linked, and its hash is always checked."""
@@ -42,6 +42,7 @@ class FileStorage:
     Attributes:
         aside: That area's directory in the run directory.
         arrival_marker: A file with the number of the training at which the current start has arrived, if any.
+        open_elsewhere: The paths that ranks on other hosts hold open for writing, as of the last arrival.
     """
 
     def __init__(self, location: OutputLocation, created_dirs: Callable[[], Collection[str]] = tuple) -> None:
@@ -50,6 +51,11 @@ class FileStorage:
         self._root = Path(location.run_dir, "written")
         self.aside = self._root / "aside"
         self.arrival_marker = self._root / "arrival"
+        self.open_elsewhere = list[str]()
+
+    def open_files(self) -> set[FileId]:
+        """Return the files that must be refilled in place, because a process can write them through a descriptor."""
+        return files_with_writers() | {id for path in self.open_elsewhere if (id := file_id(Path(path)))}
 
     @property
     def is_returning(self) -> bool:

@@ -14,8 +14,9 @@ from pathlib import Path
 
 from outlast.config.store_urls import training_location
 from outlast.core.store.checkpoint_store import CheckpointStore
-from outlast.core.store.client.read_retries import read_if_usable
+from outlast.core.store.client.read_retries import read_if_usable, read_with_retries
 from outlast.core.store.client.remote_fs import RemoteFS
+from outlast.errors import UserError
 from outlast.launch.outputs.index import OutputIndex
 from outlast.launch.outputs.journal import Journal
 from outlast.launch.outputs.names import path_of
@@ -64,7 +65,7 @@ class VersionUploader:
             return
         remote = RemoteFS(self._journal.store, is_cancelled)
         for manifest in live_manifests(self._journal, self._manifests):
-            for name, entry in manifest.entries.items():
+            for name, entry in manifest.all_entries:
                 if entry.is_stored and entry.hash in kept:
                     self._upload(remote, name, entry, kept[entry.hash])
             for name, entry in manifest.originals.items():
@@ -110,13 +111,13 @@ def upload_manifests(journal: Journal, manifests: Manifests) -> None:
 
 def unstored_files(journal: Journal, manifest: Manifest) -> list[str]:
     """Return a manifest's results whose versions the store lacks, apart from logs. The driver's errors propagate."""
-    results = {name: entry for name, entry in manifest.entries.items() if entry.kind in (Kind.FILE, Kind.MODEL)}
-    if not any(entry.is_stored for entry in results.values()):
+    results = [(name, entry) for name, entry in manifest.all_entries if entry.kind in (Kind.FILE, Kind.MODEL)]
+    if not any(entry.is_stored for _, entry in results):
         return []
     index = OutputIndex.read(journal.store)
     versions = RemoteFS(journal.store).files(VERSIONS)
     lacking = list[str]()
-    for name, entry in results.items():
+    for name, entry in results:
         output = index.stored(name)
         is_output = output is not None and output.is_copy_of(entry.hash) and not index.is_deleted(name)
         is_needed = entry.is_stored and name not in index.for_resume
@@ -196,6 +197,22 @@ def fetch_originals(journal: Journal, storage: FileStorage, manifests: Iterable[
             if entry.equals(file):
                 storage.move(file, "original", name)
                 journal.note(Role(str(path_of(journal, name)), "original"))
+
+
+def fetch_version(journal: Journal, storage: FileStorage, hash: str) -> Path | None:
+    """Return a kept version, which is downloaded if this host lacks it. Raises `OSError` if the store can't be read."""
+
+    def download() -> None:
+        with tempfile.TemporaryDirectory(dir=journal.file.parent) as staging, suppress(FileNotFoundError):
+            RemoteFS(journal.store).get(f"{VERSIONS}/{hash}", file := Path(staging, "version"))
+            storage.move(file, "kept", hash)
+
+    if not storage.find("kept", hash):
+        try:
+            read_with_retries(journal.store, download)
+        except UserError as e:
+            raise OSError(str(e)) from None
+    return storage.find("kept", hash)
 
 
 def _ids_among(objects: Iterable[str]) -> list[ManifestId]:

@@ -83,10 +83,12 @@ class OutputDirs:
         """
         own = {call: str(paths[0]) for call, paths in self._created.items() if len(paths) == 1}
         self._created = {}
-        if RankEnv.from_env().rank:
+        node = launch_context.plan.disk_led_by(RankEnv.from_env())
+        if node is None:
             return
         logs = {f"{_LOG}{number}": str(path) for number, path in enumerate(sorted(open_logs()))}
-        key = self._key(_CWD, [], sys.argv[1:])  # the script may be elsewhere on another host
+        disk = [f"node {node}"] if node else []
+        key = self._key(_CWD, disk, sys.argv[1:])  # the script may be elsewhere on another host
         names = {call: path.replace(f"{self._cwd}/", f"{_CWD}/", 1) for call, path in (own | logs).items()}
         stored = first_on_any_host(self._records, key, names)
         first = {call: path.replace(_CWD, str(self._cwd), 1) for call, path in stored.items()}
