@@ -342,6 +342,32 @@ def run_ranks(h: Harness, name: str, num_groups: int, num_ranks: int) -> str:
     return h.read_log(name)
 
 
+def run_ddp(h: Harness, name: str, claim: str, *args: str) -> None:
+    """Run ddp_training.py on two ranks under torchrun, and under outlast with a kill, and compare their weights."""
+    if h.gpu and len(h.all_gpus) < 2:
+        raise SkippedError("needs 2 GPUs")
+    script = HERE / "ddp_training.py"
+    env = {"CUDA_VISIBLE_DEVICES": ",".join(h.all_gpus), "OMP_NUM_THREADS": "1"}
+    h.run_under_torchrun(f"{name}-plain", script, 2, *args, **env)
+    (marker := h.out / f"{name}-kill").mkdir()
+    flags = ["--nproc-per-node=2", "--checkpoint.interval=4", "--checkpoint.async_mode=disabled"]
+    h.run_script(name, script, *flags, "--", *args, KILL_MARKER=str(marker), **env)
+    plain, launched = (re.findall(r"weights: (\w+)", h.read_log(each)) for each in (f"{name}-plain", name))
+    has_resumed = "resumed from step" in h.read_log(name)
+    detail = f"{', '.join([*launched, *plain])}{'' if has_resumed else '; no resume'}"
+    h.report(f"{claim}: bitwise as under torchrun", bool(plain) and launched == plain and has_resumed, detail)
+
+
+def ddp(h: Harness) -> None:
+    """Kill a rank of an unchanged DDP script."""
+    run_ddp(h, "ddp", "unchanged DDP script, one rank killed")
+
+
+def ddp_compiled(h: Harness) -> None:
+    """Kill a rank of the same script with `torch.compile`."""
+    run_ddp(h, "ddp-compiled", "the same with torch.compile", "compile")
+
+
 def rings(h: Harness) -> None:
     """Check that three ranks add in the same order in two launches. Otherwise a restarted group would be rejected."""
     logs = [run_ranks(h, name, 1, 3) for name in ("rings", "rings-again")]
@@ -400,7 +426,7 @@ PARTS = {
     for part in (
         *(kernels, folding, memory, again, killed, replayed, stopped, compiled, script),
         *(autotuned, lengths, qlora, flash, overhead, speed, exchange, rounds, checked, refused),
-        *(rings, shared, buffers, nccl),
+        *(ddp, ddp_compiled, rings, shared, buffers, nccl),
     )
 }
 """The parts by name. Those most likely to hang come last."""

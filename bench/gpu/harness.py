@@ -17,6 +17,7 @@ import torch
 from bench import SMALL_LLAMA
 from outlast.audit import audit
 from outlast.core.events import read_events
+from outlast.launch.helpers.lighthouse import free_port
 from outlast.trainer.commands.demo import Check
 
 PART_TIMEOUT_S = 300.0
@@ -100,6 +101,13 @@ class Harness:
         command = ["-m", "outlast.cli", "launch", str(script), self.run_dir_flag(name), "--page=off", *args]
         with self._start(name, command, env, cwd) as process:
             self.wait_for_exit(name, process, expected)
+
+    def run_under_torchrun(self, name: str, script: Path, num_ranks: int, *args: str, **env: str) -> None:
+        """Run a script without outlast, on this host's loopback interface."""
+        flags = [f"--nproc-per-node={num_ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+        env |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+        with self._start(name, ["-m", "torch.distributed.run", *flags, str(script), *args], env) as process:
+            self.wait_for_exit(name, process)
 
     @contextmanager
     def _start(

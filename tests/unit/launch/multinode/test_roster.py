@@ -199,3 +199,28 @@ def test_a_damaged_roster_is_reported(tmp_path: Path) -> None:
     (tmp_path / "machines/roster/1").write_text('{"hosts": 3}')
     with pytest.raises(StorageError, match=r"roster/1 is damaged .*: stop all hosts, and delete"):
         file.read()
+
+
+ONLY_GROUP = Layout(nodes=2, ranks=2, groups=1)
+
+
+@pytest.mark.parametrize(("lost", "expected"), [("a", ("c", "b")), ("b", ("a", "c"))])
+def test_the_survivor_of_the_only_group_keeps_its_place(lost: str, expected: tuple[str, str]) -> None:
+    roster = settle(Roster(tuple(host(name, ONLY_GROUP) for name in "abc")))
+    roster = transitions.remove(roster, lost, "lost")
+    roster = transitions.report_exit(roster, HostExit("b" if lost == "a" else "a", 0, -9, cause="peer"))
+    assert [group.hosts for group in settle(roster).groups] == [expected]
+
+
+def test_a_spare_waits_for_the_hosts_of_the_only_group() -> None:
+    roster = settle(Roster(tuple(host(name, ONLY_GROUP) for name in "abc")))
+    for name in "ab":
+        roster = transitions.report_exit(roster, HostExit(name, 0, 1))
+    roster = transitions.update_host(roster, "a", store_port=7)
+    assert not transitions.form_group(roster, "c", {"a", "b"}, "new").groups
+    assert transitions.form_group(roster, "c", {"a"}, "new", unreachable={"b"}).groups[0].hosts == ("a", "c")
+
+
+def test_the_host_with_the_newest_checkpoint_gets_rank_0() -> None:
+    hosts = host("a", ONLY_GROUP), dataclasses.replace(host("b", ONLY_GROUP), step=8)
+    assert settle(Roster(hosts)).groups[0].hosts == ("b", "a")
