@@ -139,7 +139,7 @@ class LoopWatcher:
 
     def poll(self) -> None:
         """End or start the groups, if that is due."""
-        if self.plan is None or self.plan.obstacle or not self._pool.is_in_charge:
+        if self.plan is None or self.plan.obstacle or not (self._pool.is_in_charge or self.is_waiting):
             return
         if not self._next_plan and (plan := read_loop_plan(self._loop.run_dir)) not in (None, self.plan):
             self._next_plan = plan

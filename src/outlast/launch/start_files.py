@@ -93,6 +93,10 @@ class StartFiles:
         is_observed = not (history.launch.unobserved_groups or has_unknown_files(self._journal, files))
         self._caches.on_loops_found(can_be_undone=is_small and is_observed)
 
+    def note_start_elsewhere(self) -> None:
+        """Note that the script has reached its loops on another disk, so that a failure here may be due to files."""
+        self._caches.on_loops_found(can_be_undone=False)
+
     def on_failure(self) -> bool:
         """Note that the program has failed. Return whether that was before training, and other files may cure it."""
         if len(self._journal.read().starts) > self._num_starts or not self._caches.retry():

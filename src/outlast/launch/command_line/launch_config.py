@@ -26,7 +26,8 @@ class LaunchConfig:
     them (--parallelism.data_parallel_shard_degree). Default: the previous number when resuming, otherwise 1."""
     nodes_per_group: int = 1
     """Number of hosts that each replica group spans. Run the same command on every host, which finds the others as with
-    --with-others. --groups and --ranks-per-group then count across all hosts, and further hosts are spares."""
+    --with-others. --groups and --ranks-per-group then count across all hosts, and further hosts are spares.
+    torchrun's --nnodes is the same, and its --nproc-per-node counts the ranks of each host."""
     run_dir: str = ""
     """Run directory; same as --job.run_dir. It replaces the directory that a script passes to `outlast.run`. If it
     already holds a run, that run is resumed. Default: the directory of the same command's unfinished run, or else a

@@ -23,14 +23,17 @@ from outlast.launch.multinode.node_role import NodeRole
 from outlast.launch.multinode.roster import Ending, Group, Host, HostExit, Layout, Roster
 from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import SharedFiles
+from outlast.launch.outputs.finished import is_finished
 from outlast.launch.outputs.restarts import node_files
 from outlast.launch.replicas import restart_policy
 from outlast.launch.replicas.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replicas.replica_process import ReplicaGroup
 from outlast.launch.replicas.restart_policy import LaunchResult
 from outlast.launch.replicas.start_requests import RequestReader
+from outlast.launch.run_directory import script_outcome
 from outlast.launch.start_files import StartFiles
-from outlast.programs.records.loop_files import LOOPS, read_loop_plan, write_loop_plan
+from outlast.programs.records.loop_files import read_loop_plan, write_loop_plan
+from outlast.utils.background import run_briefly
 from outlast.utils.host.sockets import address_of, listen
 from outlast.utils.processes.rank_env import RENDEZVOUS_ID, torchrun_variables
 
@@ -86,7 +89,7 @@ class HostPool(ReplicaPool):
         """While this host is ready, the socket for the rendezvous store, in case it gets rank 0."""
         self._sync_at_s = 0.0
         self._idle_since_s = time.monotonic()
-        self._placed_at_s = 0.0
+        self._placed_at_s = self._looked_for_end_at_s = 0.0
         self._status = self._storage_error = ""
         self._handled: set[str] = set()
         """Incarnations whose ending this host has acted on."""
@@ -249,8 +252,8 @@ class HostPool(ReplicaPool):
             loops = LoopPlan.from_dict(placed.loops) if placed.loops else None
             self._job = replace(self._job, plan=role.take_place(hosts, index, self._job.plan, loops))
             self._prepared = placed.incarnation
-            if role.files and not role.is_in_charge and self._has_own_run_dir(hosts[0]):
-                (self._run_dir.path / LOOPS).unlink(missing_ok=True)
+            if loops and role.files and self._has_own_run_dir(hosts[0]):  # where this host's ranks ask for another
+                write_loop_plan(self._run_dir.path, loops)
         if first_here.id == self._id:
             self._file.update(partial(transitions.mark_prepared, host=self._id, loops=_as_json(self._job.plan.loops)))
         return True
@@ -270,12 +273,20 @@ class HostPool(ReplicaPool):
             needs_hint = len(roster.hosts) == 1 and not self.groups and not self._files.is_remote
             self._loop.log(reason + hint if needs_hint else reason)
         self._status = reason
-        if not roster.groups and now_s > self._idle_since_s + FINISHED_WAIT_S:
-            done = checkpoint_files.done_marker(self._run_dir.path)
-            steps = self.options.config.training.steps
-            if done and steps in (done.get("step"), None):  # a script sets its own
+        if not roster.groups and now_s > max(self._idle_since_s, self._looked_for_end_at_s) + FINISHED_WAIT_S:
+            self._looked_for_end_at_s = now_s
+            if self._has_run_finished():
                 self._loop.log(f"the run has finished, and no group has formed within {FINISHED_WAIT_S:g} s")
                 self._dismiss(LaunchResult(EXIT_OK, "finished"))
+
+    def _has_run_finished(self) -> bool:
+        """Return whether the run needs no further group. A script's only group must also have stored its results."""
+        if self._role and self.store:
+            return bool(run_briefly(lambda: is_finished(self.store)))
+        done = checkpoint_files.done_marker(self._loop.training_dir)
+        if not done or self.options.config.training.steps not in (done.get("step"), None):  # a script sets its own
+            return False
+        return not self._role or script_outcome(self._loop.training_dir, done.get("time_s", 0)) == "done"
 
     def _start_ranks(self, roster: Roster, placed: Group) -> None:
         layout = self._me.layout
@@ -332,8 +343,9 @@ class HostPool(ReplicaPool):
     def _look_for_new_loops(self, placed: Group) -> None:
         """Notice a rank's request for another plan, if rank 0's host can't see it."""
         first = self._file.read().host(placed.hosts[0])
-        if self.files and first and self._has_own_run_dir(first):
-            self._new_loops = read_loop_plan(self._run_dir.path)
+        if self._job.plan.loops and self.files and first and self._has_own_run_dir(first):
+            loops = read_loop_plan(self._run_dir.path)
+            self._new_loops = None if loops == self._job.plan.loops else loops
 
     def _finish(self, group: ReplicaGroup, placed: Group) -> None:
         """End the launch of rank 0's host, once the script has succeeded on the others too."""

@@ -91,7 +91,7 @@ class NodeRole:
             journal = replace(journal, overflow="")  # the launcher that would move those records is on another host
         elif journal != self._files_journal:
             self.give_up()
-            self._open(journal)
+            self._open(journal, has_loops=bool(loops and loops.nests))
         elif self.files and index and loops and loops.nests and not (plan.loops and plan.loops.nests):
             self.files.undo_start()
         self.is_in_charge = index == 0
@@ -119,7 +119,7 @@ class NodeRole:
         self.is_in_charge = False
         self.files = self.server = self._files_journal = None
 
-    def _open(self, journal: Journal) -> None:
+    def _open(self, journal: Journal, has_loops: bool) -> None:
         """Take charge of the files that a journal records. Those of this disk's other role are results too."""
         Path(journal.run_dir).mkdir(parents=True, exist_ok=True)
         if journal in self._opened:
@@ -134,6 +134,8 @@ class NodeRole:
         self._files_journal = journal
         self.files = StartFiles(journal, self._log)
         self.files.open(earlier_roles)
+        if has_loops:
+            self.files.note_start_elsewhere()
         self.server = NodeFileServer(journal)
         if self._outputs and journal == self._journal:
             self._outputs.is_in_charge = True

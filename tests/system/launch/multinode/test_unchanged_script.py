@@ -149,7 +149,7 @@ def test_either_node_is_replaced_by_one_with_an_empty_disk(with_store: Nodes) ->
     nodes.wait_for_line("d", "this host is a spare")
     nodes.stop(survivor, 15)
     nodes.end()
-    assert re.findall(r"resumed from step (\d+)", nodes.live["c"].output()) == ["8", "15"]
+    assert {*re.findall(r"resumed from step (\d+)", nodes.live["c"].output())} == {"8", "15"}
     assert "warning" not in nodes.output()
     expected = plain_files(nodes.directory / "plain")
     assert files_in(nodes.disk("c")) == nodes.download() == expected

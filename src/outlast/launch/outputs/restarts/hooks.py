@@ -1,5 +1,6 @@
 """What a rank does about its program's files at points of the run."""
 
+import errno
 import os
 import time
 from collections.abc import Callable, Mapping
@@ -428,18 +429,24 @@ class RankFiles:
         @own_writes()
         def write() -> str:
             try:
-                disks = launch_context.plan.disks[1:]
-                nodes = {str(disk.node): self._client(disk).keep_results(self._storage) for disk in disks}
+                self._write_manifest(id, replace(self._builder.build(), step_s=step_s))
             except OSError as e:
-                return f"the script's files on the group's other hosts can't be copied: {e}"
-            try:
-                self._manifests.write(id, replace(self._builder.build(), step_s=step_s, nodes=nodes))
-            except OSError:  # the disk is full, which the checkpoint reports
                 self._manifests.remove(id)
-            return ""
+                if len(launch_context.plan.disks) > 1 and e.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    return f"the script's files on the group's other hosts can't be copied: {e}"
+            return ""  # even if the disk is full, which the checkpoint reports
 
         if error := ranks.wait_first(write):
             raise StorageError(error)
+
+    def _write_manifest(self, id: ManifestId, manifest: Manifest) -> None:
+        """Write a manifest, with the results of the group's other disks. Raises `OSError`."""
+        clients = {str(disk.node): self._client(disk) for disk in launch_context.plan.disks[1:]}
+        listed = {node: client.list_results() for node, client in clients.items()}
+        self._manifests.write(id, replace(manifest, nodes=listed))  # first, or the new versions could be pruned
+        kept = {node: client.keep_versions(listed[node], self._storage) for node, client in clients.items()}
+        if kept != listed:
+            self._manifests.write(id, replace(manifest, nodes=kept))
 
     def open_logs(self) -> list[Path]:
         """Return the program's files that this process holds open."""

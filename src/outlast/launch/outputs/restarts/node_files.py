@@ -30,6 +30,7 @@ from outlast.launch.outputs.restarts.manifest import RESULT_KINDS, Entry, Kind, 
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, FileStorage, duplicate, move_file
 
 SERVICE = "node files"
+CONNECT_S = 30.0
 TIMEOUT_S = 600.0
 """The longest silence of a launcher, which may first have to hash or download a large file."""
 _LENGTH_BYTES = 8
@@ -72,13 +73,14 @@ class NodeFileServer:
         with self._lock:
             if is_last:
                 _note_unobserved_files(journal)
-            prepared_dirs = {*map(Namer(journal).name_of, journal.read().prepared_dirs)}
+            history = journal.read()
+            prepared_dirs = {*map(Namer(journal).name_of, history.prepared_dirs)}
+            put_in_place = {*map(Namer(journal).name_of, history.renamed | history.tensor_files)}
             entries = dict[str, Entry]()
             for name, entry in self._builder.build().entries.items():
                 if entry.kind in (*RESULT_KINDS, Kind.UNORDERED):
-                    may_leave_host = entry.kind is Kind.MODEL or not is_private(path_of(journal, name))
-                    if may_leave_host:
-                        entries[name] = entry._replace(is_stored=True)
+                    is_public = name in put_in_place or not is_private(path_of(journal, name))
+                    entries[name] = entry._replace(is_stored=is_public)
                 elif entry.kind in (Kind.LINK, Kind.DIRECTORY) and name not in prepared_dirs:
                     entries[name] = entry
             self._paths = {entry.hash: path_of(journal, name) for name, entry in entries.items() if entry.hash}
@@ -116,10 +118,15 @@ class NodeFileClient:
         self._disk = disk
         self._key = JobKey.from_token(token)
 
-    def keep_results(self, storage: FileStorage) -> dict[str, Entry]:
-        """Copy the other disk's results among this one's kept versions, and return their entries."""
-        entries = self._list(is_last=False)
-        for name, entry in [*entries.items()]:
+    def list_results(self, is_last: bool = False) -> dict[str, Entry]:
+        """Return the entries of the other disk's results. `is_last` says that the script has ended."""
+        with self._request(is_last=is_last) as (sock, num_bytes):
+            return parse_entries(json.loads(receive_exactly(sock, num_bytes)))
+
+    def keep_versions(self, listed: Mapping[str, Entry], storage: FileStorage) -> dict[str, Entry]:
+        """Copy the files of the last listing among this disk's kept versions, and return the entries that hold."""
+        entries = dict(listed)
+        for name, entry in listed.items():
             if entry.hash and not storage.find("kept", entry.hash):
                 with self._received(entry) as file:
                     if entry.equals(file):
@@ -131,7 +138,7 @@ class NodeFileClient:
     def collect_results(self, storage: FileStorage) -> None:
         """Copy the results of a script that has ended to their paths on this host, where those are free."""
         journal = self._journal
-        for name, entry in self._list(is_last=True).items():
+        for name, entry in self.list_results(is_last=True).items():
             path = path_of(journal, name)
             if not entry.hash or os.path.lexists(path):
                 continue
@@ -155,10 +162,6 @@ class NodeFileClient:
                     lacking.append(name)
         return lacking
 
-    def _list(self, is_last: bool) -> dict[str, Entry]:
-        with self._request(is_last=is_last) as (sock, num_bytes):
-            return parse_entries(json.loads(receive_exactly(sock, num_bytes)))
-
     @contextmanager
     def _received(self, entry: Entry, local_copy: Path | None = None) -> Iterator[Path]:
         """Context manager for a temporary file with what the other host has for an entry, which may differ from it."""
@@ -170,6 +173,8 @@ class NodeFileClient:
                 with self._request(hash=entry.hash, num_bytes=entry.num_bytes) as (sock, size), file.open("wb") as out:
                     for start in range(0, size, SMALL_BYTES):
                         out.write(receive_exactly(sock, min(SMALL_BYTES, size - start)))
+            if not entry.is_stored:  # which keeps it out of the store here too
+                file.chmod(0o600)
             yield file
 
     @contextmanager
@@ -177,5 +182,6 @@ class NodeFileClient:
         """Context manager for a connection on which an answer follows, and for that answer's length."""
         disk = self._disk
         endpoint = Endpoint((disk.address, disk.port))
-        with Dialer(self._key).connect(endpoint, disk.launcher, SERVICE, TIMEOUT_S, **arguments) as sock:
+        with Dialer(self._key).connect(endpoint, disk.launcher, SERVICE, CONNECT_S, **arguments) as sock:
+            sock.settimeout(TIMEOUT_S)
             yield sock, int.from_bytes(receive_exactly(sock, _LENGTH_BYTES))
