@@ -56,7 +56,7 @@ def test_the_loop_goes_on_while_a_restart_is_counted(loop: EventLoop, monkeypatc
 def test_a_group_across_hosts_has_the_error_of_any_of_them(loop: EventLoop, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("LivenessMonitor", "RosterFile"):
         monkeypatch.setattr(host_pool, name, Mock())
-    pool = host_pool.HostPool(loop, job_in(loop.run_dir), Mock(), Mock())
+    pool = host_pool.HostPool(loop, job_in(loop.run_dir), Mock(), "token", None)
     pool.add([0])
     failure = HostExit("other", 1, 1, "ValueError: a damaged sample")
     ended = Group(0, "0123abcd", ("own", "other"), "127.0.0.1", 1, exits=(failure,))
