@@ -12,6 +12,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from outlast.programs.state.deepspeed_state import is_deepspeed_optimizer
 from outlast.programs.state.optimizer_state import optimizers_in
 from outlast.programs.state.tracking.objects import Kind, Scope, attributes
 from outlast.programs.state.tracking.program import reachable_entries
@@ -50,6 +51,8 @@ def find_objects(packages: Collection[str]) -> tuple[nn.Module, list[Any], dict[
 
 
 def _wraps_optimizer(optimizer: Optimizer) -> bool:
+    if any(map(is_deepspeed_optimizer, attributes(optimizer).values())):
+        return True
     return any(inner is not optimizer for inner in optimizers_in(optimizer, set()))
 
 

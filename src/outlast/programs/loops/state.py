@@ -27,6 +27,7 @@ from outlast.programs.loops.data_parallel import DataParallelState
 from outlast.programs.loops.finite_weights import FiniteWeightsCheck
 from outlast.programs.loops.objects import Gradients, find_objects
 from outlast.programs.loops.position import POSITION, Position
+from outlast.programs.state.deepspeed_state import DeepSpeedState, tracker_filters
 from outlast.programs.state.export_restore import export_state, live_tensors, restore_state
 from outlast.programs.state.fingerprint.hyperparameters import short_hash
 from outlast.programs.state.object_keys import unique_labels
@@ -37,11 +38,21 @@ from outlast.programs.state.tracking.tracker import StateTracker
 
 
 def script_objects(packages: Collection[str], allow_change: Collection[str], is_manual: bool) -> StatefulObjects:
-    """Return the stateful objects of the script that is on the stack, followed by those that outlast adds."""
+    """Return the stateful objects of the script that is on the stack, followed by those that outlast adds.
+
+    Raises:
+        UserError: One of them can't be saved.
+    """
     model, others, leaves = find_objects(packages)
     gradients = Gradients()
     structure = StructureChanges([model, *others], STRUCTURE in allow_change)
-    objects = StatefulObjects(model, [*others, DataParallelState(model), gradients, structure], were_found=True)
+    others += [DataParallelState(model), gradients, structure]
+    deepspeed = DeepSpeedState(model)
+    if deepspeed.engines or deepspeed.partitioned:
+        others.append(deepspeed)
+    with deepspeed.exposing_partitions():
+        objects = StatefulObjects(model, others, were_found=True)
+    objects.trained_names |= deepspeed.trained_names()
     gradients.parameters = objects.parameters
     if is_manual:  # no optimizer tells which tensors are trained
         objects.trained_names |= {name for name, p in objects.parameters().items() if p.requires_grad}
@@ -62,6 +73,7 @@ class ScriptState:
         loaded: The position of the checkpoint that the engine has loaded, if any.
         stored: That checkpoint.
         finite_weights: Marks the checkpoints whose weights aren't finite.
+        deepspeed: The script's DeepSpeed engines, if it has any.
     """
 
     def __init__(
@@ -76,6 +88,10 @@ class ScriptState:
         may_differ = is_allowed(FROZEN, engine.config.checkpoint.allow_change)
         objects.extra.may_differ = may_differ or engine.config.fault_tolerance.mixed_hardware
         self.tracker = StateTracker(objects, self.tensors, engine.log, engine.config.checkpoint.allow_change)
+        self.deepspeed = DeepSpeedState(objects.model)
+        scope = self.tracker.program.scope
+        scope.filters = {**scope.filters, **tracker_filters()}
+        scope.skip(self.deepspeed.partitioned.values())  # each is empty, or a copy of the ranks' shards
         self.loaded: Position | None = None
         self.stored: StoredState | None = None
         self._tensors = objects.capture().shared
@@ -100,12 +116,17 @@ class ScriptState:
         live = {name: t for name, t in live_tensors(self.objects.capture(), names).items() if name in names}
         specs = [spec for spec in layout["tensors"] if spec["name"] in live and matches(live[spec["name"]], spec)]
         self.stored.read_into({spec["name"]: live[spec["name"]] for spec in specs})
+        self._discard_gathered_weights()
 
     def load_objects(self, stored: StoredState) -> None:
         """Load the checkpoint, or an edited copy of it, into the objects. All ranks call this together."""
         with self.tracker.program.loading():
             restore_state(self.objects, stored)
+        self._discard_gathered_weights()
         self.refresh()
+
+    def _discard_gathered_weights(self) -> None:
+        self.deepspeed.discard_gathered_weights()
 
     # TrainState ------------------------------------------------------------------------------------
 
@@ -142,7 +163,7 @@ class ScriptState:
         has_shards = is_sharded(self.objects.model) or any(
             isinstance(each, FullyShardedDataParallel) for each in modules
         )
-        if stored.facts["ranks"] != ranks.size and has_shards:
+        if stored.facts["ranks"] != ranks.size and (has_shards or self.deepspeed.is_sharded):
             raise UserError(
                 f"{stored.source} has the state of a model that is sharded over {stored.facts['ranks']} ranks, but "
                 f"this launch has {ranks.size}: use the same number, or start a new run from its weights"

@@ -1,6 +1,6 @@
 """Observes what a script does in a step: its items, its backward passes and its updates. Changes none of them."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -22,6 +22,7 @@ class StepObserver:
         scalers: The script's loss scalers.
         recorder: Gets the observations too, in the steps that it records.
         is_manual: Whether the script updates its weights without `torch.optim`, so that each backward pass counts.
+        get_loss_scale: Returns the factor by which anything but those scalers has multiplied the loss.
 
     Attributes:
         has_updated: Whether the step is complete, once a loop asks for its next item.
@@ -29,7 +30,14 @@ class StepObserver:
         num_updates: How many updates this process has made.
     """
 
-    def __init__(self, scalers: Sequence[GradScaler], recorder: StepRecorder, is_manual: bool) -> None:
+    def __init__(
+        self,
+        scalers: Sequence[GradScaler],
+        recorder: StepRecorder,
+        is_manual: bool,
+        get_loss_scale: Callable[[], float],
+    ) -> None:
+        self._get_loss_scale = get_loss_scale
         self._is_manual = is_manual
         enabled = [each for each in scalers if each.is_enabled()]
         self._scaler = enabled[0] if len(enabled) == 1 else None
@@ -79,6 +87,9 @@ class StepObserver:
         self._losses.append(value if scale is None else value / scale.to(value.device))
         if self._recorder.is_recording:
             self._recorder.note_loss(loss, self._losses[-1])
+        other_scale = self._get_loss_scale()
+        if other_scale != 1:
+            self._losses[-1] = self._losses[-1] / other_scale
 
     def _on_step(self, optimizer: Optimizer, *_: object) -> None:
         self._note_update()

@@ -126,7 +126,7 @@ class ScriptTraining:
         self._verifier = StepVerifier(engine, loaders, is_enabled=options.get("check", True) is not False)
         scalers = [each for each in objects.others if isinstance(each, GradScaler)]
         self.recorder = StepRecorder(objects)
-        self._observer = StepObserver(scalers, self.recorder, is_manual)
+        self._observer = StepObserver(scalers, self.recorder, is_manual, self._state.deepspeed.loss_scale)
         self.last_exit = LastExit(objects, lambda: self._observer.num_updates)
         self._reporter = StepReporter(engine.events, nest)
         self._structure.log = engine.log

@@ -14,6 +14,7 @@ from torch.distributed.tensor import DTensor
 from outlast.core.checkpoint.serialization import memory_of
 from outlast.core.parallel.shards import detached_shard
 from outlast.programs.state.constant_tensors import content_hashes
+from outlast.programs.state.deepspeed_state import is_partitioned
 from outlast.utils.module_wrappers import unwrapped_name
 
 _PLAIN = dict(vars(nn.Module))
@@ -35,6 +36,8 @@ class ExtraState:
         self._model = model
         self._has_changed = False
         self.may_differ = False
+        self._keeps_parameters = any(map(is_partitioned, model.parameters()))
+        """Whether entries must not be detached, because only their identity shows that they are parameters."""
         names = {id(t): name for name, t in registered.items()}
         self._layers = {
             _prefix(path): [names.get(id(p), "") for p in own]
@@ -60,7 +63,8 @@ class ExtraState:
 
     def read_all(self, registered: Mapping[str, Tensor]) -> dict[str, Any]:
         """Return all extra entries."""
-        return extra_state(self._model.state_dict(), registered)
+        state = self._model.state_dict(keep_vars=True) if self._keeps_parameters else self._model.state_dict()
+        return extra_state(state, registered)
 
     def read(
         self, modules: Mapping[str, nn.Module], registered: Mapping[str, Tensor], constant: Container[str]
@@ -77,7 +81,7 @@ class ExtraState:
         if adding and any(type(m) in adding and _prefix(path) not in frozen for path, m in modules.items()):
             for path, module in self._model.named_modules(prefix="model", remove_duplicate=False):
                 if type(module) in adding and _prefix(path) not in frozen:
-                    module._save_to_state_dict(state, f"{path}.".removeprefix("model."), False)
+                    module._save_to_state_dict(state, f"{path}.".removeprefix("model."), self._keeps_parameters)
         return extra_state(state, registered), None
 
     def unchanged(self) -> dict[str, str]:
@@ -125,6 +129,7 @@ def _is_separable(modules: Mapping[str, nn.Module], kinds: set[type], registered
 def extra_state(state: Mapping[str, Any], registered: Mapping[str, Tensor]) -> dict[str, Any]:
     """Return the entries of a module's `state_dict()` that aren't just its parameters and buffers."""
     extra = {key: value for key, value in state.items() if not is_same_memory(value, registered.get(f"model.{key}"))}
+    extra = {key: value for key, value in extra.items() if not is_partitioned(value)}
     if any(isinstance(value, Tensor) for value in extra.values()):  # tied weights, or keys that a wrapper renames
         known = {_identity(t) for t in registered.values()}
         extra = {key: v for key, v in extra.items() if not (isinstance(v, Tensor) and _identity(v) in known)}

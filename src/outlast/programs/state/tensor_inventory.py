@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from outlast.programs.state.deepspeed_state import own_shard
 from outlast.utils.dict_contents import DictContents
 from outlast.utils.module_wrappers import unwrap
 
@@ -72,7 +73,7 @@ class ParameterInventory:
 
     Attributes:
         parameters: Each parameter once, under its first name. One that is in no module is named after its optimizer and
-            position.
+            position. For one that ZeRO 3 has partitioned, this has the rank's shard.
         groups: Optimizer key -> the parameter names of each of its parameter groups.
         modules: All submodules, by name.
     """
@@ -103,7 +104,7 @@ class ParameterInventory:
             return names[id(p)]
 
         for name, p in chain(_named_parameters(tree.roots, modules), standalone.items()):
-            add(name, p)
+            add(name, own_shard(p))
         groups = {}
         for key, optimizer in optimizers.items():
             groups[key] = []
