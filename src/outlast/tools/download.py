@@ -35,8 +35,6 @@ MAX_LISTED = 20
 """The most files that are named for each reason for which the store lacks some."""
 _MODEL_TENSOR = re.compile(r"(rank0/|stage\d+/)?model\.")
 """Matches the names of a checkpoint's weights. With a mesh, rank 0 stands for replicas that differ."""
-_DROPPED_PREFIX = re.compile(r"^(rank0/)?model\.")
-"""The part of such a name that the model's own state dict doesn't have."""
 
 
 def download_command(args: Sequence[str]) -> int:
@@ -202,6 +200,7 @@ def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, director
     import torch
     from safetensors.torch import save_file
 
+    from outlast.core.checkpoint.flat_shards import FLAT_SHARDS, with_joined_shards
     from outlast.core.checkpoint.state_dict import SavedCheckpoint
 
     with tempfile.TemporaryDirectory(dir=directory) as run_dir:
@@ -213,6 +212,9 @@ def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, director
         layout = {name: each for name, each in saved.layout().items() if _MODEL_TENSOR.match(name)}
         weights = {name: torch.empty(shape, dtype=dtype, device="cpu") for name, (shape, dtype) in layout.items()}
         saved.read_into(weights)
-    weights = {_DROPPED_PREFIX.sub("", name): tensor for name, tensor in weights.items()}
+        weights = {name.removeprefix("rank0/"): tensor for name, tensor in weights.items()}
+        if FLAT_SHARDS in saved.meta:
+            weights = with_joined_shards(saved, weights)
+    weights = {name.removeprefix("model."): tensor for name, tensor in weights.items()}
     save_file(weights, directory / "model.safetensors", {"format": "pt"})
     return f"the model of step {step} ({pluralize(len(weights), 'tensor')}; a checkpoint may omit frozen ones)"

@@ -4,6 +4,7 @@ import atexit
 import builtins
 import importlib.util
 import json
+import os
 import runpy
 import shutil
 import sys
@@ -20,6 +21,8 @@ from typing import Any
 from outlast.errors import ConfigError
 
 MODULE_FLAGS = ("-m", "--module")
+LOCAL_RANK_MACRO = "${local_rank}"
+"""What stands for each process's local rank in a program's arguments, as with torchrun."""
 _started: dict[str, Any] = {}
 
 
@@ -119,13 +122,14 @@ class Program:
         # left open is complete only if that happens to `__main__`, and before it happens to `gzip`.
         setattr(sys, "_outlast_main", module)  # noqa: B010
         atexit.register(lambda: sys.modules.update(__main__=sys.modules.pop("__main__")))
+        args = [arg.replace(LOCAL_RANK_MACRO, os.environ.get("LOCAL_RANK", "0")) for arg in self.args]
         if self.module_root:
-            sys.argv = ["-m", *self.args]  # runpy replaces "-m" with the module's file
+            sys.argv = ["-m", *args]  # runpy replaces "-m" with the module's file
             self.check_module()
             sys.path.insert(0, self.module_root)
             getattr(runpy, "_run_module_as_main")(self.target)  # noqa: B009 (what `python -m` calls)
         else:
-            sys.argv = [self.target, *self.args]
+            sys.argv = [self.target, *args]
             sys.path.insert(0, str(Path(self.target).resolve().parent))
             if self.target.endswith((".pyc", ".pyz")):
                 runpy.run_path(self.target, run_name="__main__")

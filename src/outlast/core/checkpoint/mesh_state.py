@@ -9,14 +9,16 @@
 """
 
 import json
+import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import torch
 import xxhash
 from torch import Tensor
+from torch.distributed.tensor import DTensor
 
 from outlast.core.checkpoint.state_dict import Layout, StoredState
 from outlast.core.gradients.numerics.replica_check import unequal_replicas
@@ -27,18 +29,27 @@ from outlast.errors import DataError
 
 _LAYOUT = ""
 """The name of the part that holds `layout`. The others are named by their key in `plain`."""
+_RANK_PREFIX = re.compile(r"rank\d+/")
 
 
 def pack(
     tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], ranks: Ranks
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Return this rank's tensors by their names in a checkpoint, and its metadata. All ranks call this together."""
+    """Return this rank's tensors by their names in a checkpoint, and its metadata. All ranks call this together.
+
+    Of a plain tensor that is seen to be equal on the ranks of a stage, only one returns the values, so that only one
+    copies them to host memory. The others return a tensor on the meta device.
+    """
     assert ranks.layout is not None
     stages = ranks.by_stage([name for name in tensors if name.startswith("model.")])
     counts = Counter(name for names in stages for name in names)
     unequal = set(unequal_replicas(tensors, ranks))
+    replicated = {name: t.nbytes for name, t in tensors.items() if name not in unequal and not isinstance(t, DTensor)}
+    writers = choose_writers(replicated, ranks.layout.stage_ranks)
     stored = dict[str, Tensor]()
     for name, t in tensors.items():
+        if writers.get(name, ranks.rank) != ranks.rank:
+            t = torch.empty(t.shape, dtype=t.dtype, device="meta")
         if name in unequal:
             stored[f"rank{ranks.rank}/{name}"] = local(t.detach())
         else:
@@ -50,6 +61,21 @@ def pack(
             stored[f"metadata/{digest}"] = tensor_from_bytes(parts[key])
     is_uniform = all(each == hashes[0] for each in hashes) and not ranks.any(bool(unequal)) and len(stages) == 1
     return stored, {**metadata, "mesh": str(ranks.layout), **({} if is_uniform else {"rank_metadata": hashes})}
+
+
+def choose_writers(sizes: Mapping[str, int], ranks: Sequence[int]) -> dict[str, int]:
+    """Return the rank that writes each tensor, so that all have similar bytes, whatever the order of `sizes`."""
+    loads = dict.fromkeys(ranks, 0)
+    writers = dict[str, int]()
+    for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
+        writers[name] = rank = min(loads, key=loads.__getitem__)
+        loads[rank] += sizes[name]
+    return writers
+
+
+def unequal_names(stored: StoredState) -> list[str]:
+    """Return the names of the tensors that a checkpoint has for single ranks. All ranks call this together."""
+    return sorted({name.partition("/")[2] for name in stored.layout() if _RANK_PREFIX.match(name)})
 
 
 def unpack(stored: StoredState, ranks: Ranks) -> StoredState:

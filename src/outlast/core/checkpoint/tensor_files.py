@@ -33,7 +33,7 @@ class CheckpointTensors:
     """This rank's shards of a checkpoint's tensors, to be written once.
 
     Args:
-        state: The named tensors.
+        state: The named tensors. One on the meta device stands for a tensor that another rank writes.
         buffer: Receives a copy of the shards, so that they may change during the write. If it is None, they must not.
 
     Attributes:
@@ -42,7 +42,8 @@ class CheckpointTensors:
 
     def __init__(self, state: Mapping[str, Tensor], buffer: HostBuffer | None = None) -> None:
         self.sizes = {name: t.numel() * t.itemsize for name, t in state.items()}
-        self._plan = create_default_local_save_plan(dict(state), is_coordinator=False)
+        state = {name: t for name, t in state.items() if not t.is_meta}
+        self._plan = create_default_local_save_plan(state, is_coordinator=False)
         self._shards: dict[str, Tensor | memoryview] = {
             **(copy_to_host(state, buffer.borrow(shard_bytes(state))) if buffer else state)
         }

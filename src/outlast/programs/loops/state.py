@@ -11,21 +11,21 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed.fsdp import FullyShardedDataParallel
 
 from outlast.config.context import remedies
 from outlast.config.context.loop_plan import Nest
+from outlast.core.checkpoint.flat_shards import FLAT_SHARDS, describe_shards
 from outlast.core.checkpoint.manager import StateSnapshot
 from outlast.core.checkpoint.numerics_version import SCRIPT_NUMERICS
 from outlast.core.checkpoint.state_dict import StoredState
 from outlast.core.checkpoint.tensor_specs import matches
 from outlast.core.engine.engine import Engine
-from outlast.core.parallel.shards import is_sharded
 from outlast.core.run_dir.run_identity import FROZEN, NUMERICS_KEY, display_name, is_allowed
 from outlast.errors import UserError
 from outlast.programs.loops.data_parallel import DataParallelState
 from outlast.programs.loops.finite_weights import FiniteWeightsCheck
 from outlast.programs.loops.objects import Gradients, find_objects
+from outlast.programs.loops.other_ranks import check_other_ranks
 from outlast.programs.loops.position import POSITION, Position
 from outlast.programs.state.deepspeed_state import DeepSpeedState, tracker_filters
 from outlast.programs.state.export_restore import export_state, live_tensors, restore_state
@@ -35,6 +35,7 @@ from outlast.programs.state.stateful_objects import StatefulObjects
 from outlast.programs.state.structure_changes import STRUCTURE, StructureChanges
 from outlast.programs.state.tracking.stored import KEY as TRACKED
 from outlast.programs.state.tracking.tracker import StateTracker
+from outlast.utils.patching import assigned
 
 
 def script_objects(packages: Collection[str], allow_change: Collection[str], is_manual: bool) -> StatefulObjects:
@@ -90,7 +91,7 @@ class ScriptState:
         self.tracker = StateTracker(objects, self.tensors, engine.log, engine.config.checkpoint.allow_change)
         self.deepspeed = DeepSpeedState(objects.model)
         scope = self.tracker.program.scope
-        scope.filters = {**scope.filters, **tracker_filters()}
+        scope.filters = {**scope.filters, **tracker_filters(), **objects.fsdp1.tracker_filters()}
         scope.skip(self.deepspeed.partitioned.values())  # each is empty, or a copy of the ranks' shards
         self.loaded: Position | None = None
         self.stored: StoredState | None = None
@@ -120,12 +121,14 @@ class ScriptState:
 
     def load_objects(self, stored: StoredState) -> None:
         """Load the checkpoint, or an edited copy of it, into the objects. All ranks call this together."""
-        with self.tracker.program.loading():
+        # Until 0.7.0, a checkpoint also had FSDP1's gathered `state_dict()`, which only FSDP's own hooks can load.
+        with assigned(self.objects.fsdp1, "gathers", FLAT_SHARDS not in stored.facts), self.tracker.program.loading():
             restore_state(self.objects, stored)
         self._discard_gathered_weights()
         self.refresh()
 
     def _discard_gathered_weights(self) -> None:
+        self.objects.fsdp1.discard_gathered_weights()
         self.deepspeed.discard_gathered_weights()
 
     # TrainState ------------------------------------------------------------------------------------
@@ -149,6 +152,9 @@ class ScriptState:
         layout = metadata["layout"]
         omitted = {*layout["parameters"]} - {*layout["registered"], *layout["constants"]}
         layout["omitted"] = {name: h for name, h in self.objects.constants.hashes.items() if name in omitted}
+        shards = [*self.objects.fsdp1.flat_shards(), *self.deepspeed.flat_shards()]
+        if shards:
+            metadata[FLAT_SHARDS] = describe_shards(shards, self.objects.parameters())
         self.tracker.program.frames.release_values()
         return tensors | tracked | position, metadata
 
@@ -156,18 +162,11 @@ class ScriptState:
         """Read a checkpoint's position and tracked values, and keep the rest for `load_objects`.
 
         Raises:
-            UserError: A weight that isn't stored has other values than it had, or a sharded model has other ranks.
+            UserError: A weight that isn't stored has other values than it had, or sharded state has other ranks.
         """
-        ranks = self._engine.ranks
-        modules = self.objects.model.modules()
-        has_shards = is_sharded(self.objects.model) or any(
-            isinstance(each, FullyShardedDataParallel) for each in modules
-        )
-        if stored.facts["ranks"] != ranks.size and (has_shards or self.deepspeed.is_sharded):
-            raise UserError(
-                f"{stored.source} has the state of a model that is sharded over {stored.facts['ranks']} ranks, but "
-                f"this launch has {ranks.size}: use the same number, or start a new run from its weights"
-            )
+        if stored.facts["ranks"] != self._engine.ranks.size:
+            is_sharded = bool(self.objects.fsdp1.wrappers) or self.deepspeed.is_sharded
+            check_other_ranks(self.objects, stored, is_sharded, self._engine.config.checkpoint.allow_change)
         hashes = self.objects.constants.hashes
         changed = [name for name, h in stored.facts["layout"]["omitted"].items() if hashes.get(name) != h]
         name = self._engine.ranks.error(changed[0].removeprefix("model.") if changed else "")

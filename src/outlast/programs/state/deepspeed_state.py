@@ -13,9 +13,11 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from outlast.core.checkpoint.flat_shards import FlatShard, Weight
 from outlast.errors import UserError
 
 _ENGINE = "runtime.engine.DeepSpeedEngine"
@@ -24,10 +26,13 @@ _STAGE_3 = "runtime.zero.stage3.DeepSpeedZeroOptimizer_Stage3"
 _UNTRACKED = {
     _ENGINE: ("timers", "tput_timer"),
     _OPTIMIZER: (
-        "ipg_buckets",  # scratch memory for a reduction, by default a gigabyte
+        "ipg_buckets",  # scratch memory, by default a gigabyte
+        "param_buffer_of_bit16_for_cpu_offload_groups",  # likewise scratch memory
+        "temp_grad_buffer_for_gpu_offload",
         "_hp_optimizer_states_linked",  # a new process must make those links itself
     ),
     _STAGE_3: (  # `DeepSpeedState` has the gradients while they matter
+        "_offload_boundary_param_ids",
         "grad_partitions_flat_buffer",
         "grad_partitions_flat_buffers",
         "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition",
@@ -78,7 +83,9 @@ class DeepSpeedState:
     def loss_scale(self) -> float:
         """Return the factor by which the only engine that trains multiplies its losses, or else 1."""
         optimizers = [engine.optimizer for engine in self.engines if engine.basic_optimizer]
-        return getattr(optimizers[0], "loss_scale", 1.0) if len(optimizers) == 1 else 1.0
+        if len(optimizers) != 1 or not _is_instance(optimizers[0], "runtime.base_optimizer.ZeROOptimizer"):
+            return 1.0  # the engine scales only for these
+        return getattr(optimizers[0], "loss_scale", 1.0)
 
     @contextmanager
     def exposing_partitions(self) -> Iterator[None]:
@@ -108,13 +115,20 @@ class DeepSpeedState:
             elif engine.zero_optimization_partition_weights():  # it has no optimizer, but may hold an average
                 engine.optimizer.partition_all_parameters()
 
+    def flat_shards(self) -> Iterator[FlatShard]:
+        """Describe the shards of ZeRO 3's parameters."""
+        for name, p in self.partitioned.items():
+            weight = Weight(name, [*p.ds_shape], [*torch.empty(p.ds_shape, device="meta").stride()])
+            ranks = dist.get_process_group_ranks(p.ds_process_group)
+            yield FlatShard(p.ds_tensor, ranks, p.ds_tensor.numel() * len(ranks), [weight])
+
     def state_dict(self) -> dict[str, Any]:
         """Return the gradients that are being accumulated, and what the shards of ZeRO 3's parameters don't show."""
         sums = {name: vars(p).get("grad_accum") for name, p in self._parameters.items()}
         return {
             "frozen": [name for name, p in self.partitioned.items() if not p.requires_grad],
             "gradient_sums": {name: each for name, each in sums.items() if each is not None},
-            "gradient_shards": [_gradient_shards(zero) if _is_accumulating(zero) else [] for zero in self._stage_3],
+            "gradient_shards": [*map(_accumulated, self._stage_3)],
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -125,7 +139,9 @@ class DeepSpeedState:
         for name, p in self._parameters.items():
             if name in state["gradient_sums"] or "grad_accum" in vars(p):
                 p.grad_accum = state["gradient_sums"].get(name)
-        for zero, shards in zip(self._stage_3, state["gradient_shards"], strict=True):
+        for zero, (written, shards) in zip(self._stage_3, state["gradient_shards"], strict=True):
+            if written is not None:
+                zero._offload_boundary_param_ids = set(written)
             for live, stored in zip(_gradient_shards(zero), shards, strict=False):
                 live.copy_(stored)
         for engine in self.engines:
@@ -192,9 +208,12 @@ def _gradient_shards(zero: Any) -> list[Tensor]:
     return [*getattr(zero, "grad_partitions_flat_buffers", {None: zero.grad_partitions_flat_buffer}).values()]
 
 
-def _is_accumulating(zero: Any) -> bool:
-    """Return whether ZeRO 3 may have got a gradient since its last step. Otherwise it will overwrite its buffers."""
-    return bool(getattr(zero, "_offload_boundary_param_ids", True))
+def _accumulated(zero: Any) -> tuple[list[int] | None, list[Tensor]]:
+    """Return the ids of the parameters that have got a gradient since the last step, and the buffers if any has."""
+    written = getattr(zero, "_offload_boundary_param_ids", None)  # despite its name, also without offloading
+    if written is None:  # an earlier release, which may even use the gradients of the last step again
+        return None, _gradient_shards(zero)
+    return sorted(written), _gradient_shards(zero) if written else []
 
 
 def _repeat_native_steps(optimizer: Any) -> None:

@@ -131,7 +131,7 @@ class _Restore:
         self._on_gpu = any(t.is_cuda for t in targets.values())  # `load_state_dict` may move a tensor
         self._hashes = content_hashes(targets_to_read, self._on_gpu)
         tensors = {name: targets[spec["name"]] for name, spec in self._specs.items()}
-        with self._on_all_ranks():
+        with self._on_all_ranks(), objects.fsdp1.local_state_dicts():
             self._set_registered(tensors)
             objects.trained_names = set(layout["trained"])
             restore_flags(objects, layout["frozen"], layout["in_eval_mode"])

@@ -15,6 +15,7 @@ from outlast.core.checkpoint.serialization import memory_of
 from outlast.core.parallel.shards import detached_shard
 from outlast.programs.state.constant_tensors import content_hashes
 from outlast.programs.state.deepspeed_state import is_partitioned
+from outlast.programs.state.fsdp1_state import Fsdp1Wrappers
 from outlast.utils.module_wrappers import unwrapped_name
 
 _PLAIN = dict(vars(nn.Module))
@@ -26,14 +27,16 @@ class ExtraState:
     Args:
         model: The model, in its initial state.
         registered: Its parameters and persistent buffers, by their names in the state.
+        fsdp1: Its FSDP1 wrappers.
 
     Attributes:
         newest: The frozen layers' entries as they were last read.
         may_differ: Whether to load a state whose frozen layers began with other entries.
     """
 
-    def __init__(self, model: nn.Module, registered: Mapping[str, Tensor]) -> None:
+    def __init__(self, model: nn.Module, registered: Mapping[str, Tensor], fsdp1: Fsdp1Wrappers) -> None:
         self._model = model
+        self._fsdp1 = fsdp1
         self._has_changed = False
         self.may_differ = False
         self._keeps_parameters = any(map(is_partitioned, model.parameters()))
@@ -63,7 +66,8 @@ class ExtraState:
 
     def read_all(self, registered: Mapping[str, Tensor]) -> dict[str, Any]:
         """Return all extra entries."""
-        state = self._model.state_dict(keep_vars=True) if self._keeps_parameters else self._model.state_dict()
+        with self._fsdp1.local_state_dicts():
+            state = self._model.state_dict(keep_vars=True) if self._keeps_parameters else self._model.state_dict()
         return extra_state(state, registered)
 
     def read(

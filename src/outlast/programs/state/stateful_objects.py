@@ -23,6 +23,7 @@ from outlast.errors import UserError
 from outlast.programs.state.constant_tensors import ConstantTensors
 from outlast.programs.state.extra_state import ExtraState
 from outlast.programs.state.front_end import CUSTOM_LOOP, FrontEnd
+from outlast.programs.state.fsdp1_state import Fsdp1Wrappers
 from outlast.programs.state.object_keys import object_key, object_label
 from outlast.programs.state.pruning import is_renamed
 from outlast.programs.state.tensor_inventory import InventoryCache, ModuleTree, ParameterInventory, buffers
@@ -126,6 +127,7 @@ class StatefulObjects:
         self.tree = ModuleTree(self.named_modules)
         self._check_objects()
         self._fsdp_modules = [m for m in self.tree.submodules().values() if isinstance(m, FSDPModule)]
+        self.fsdp1 = Fsdp1Wrappers(self.tree.submodules())
         self._inventory = InventoryCache(self.tree, self.named_optimizers, {})
         self._initial_parameters = self._resharded_inventory().parameters
         in_modules = ParameterInventory.of(self.tree, {}, {}).parameters
@@ -144,7 +146,7 @@ class StatefulObjects:
         remember_process()
         self.references = References({"model": self.model, **self.named})
         self._encodings = EncodingCache()
-        self.extra = ExtraState(self.model, self._registered())
+        self.extra = ExtraState(self.model, self._registered(), self.fsdp1)
         initial = self.completed(self.capture())
         self.references.close()
         self.constants = ConstantTensors(initial.constants)
@@ -237,9 +239,10 @@ class StatefulObjects:
         return {name: p for name, p in inventory.parameters.items() if name in names}
 
     def _resharded_inventory(self) -> ParameterInventory:
-        """Reshard FSDP2 modules, which after a forward pass hold other parameter objects than their optimizer."""
+        """Reshard FSDP modules, which after a forward pass hold other parameter objects than their optimizer."""
         for module in self._fsdp_modules:
             module.reshard()
+        self.fsdp1.reshard()
         return self.inventory()
 
     def _registered(self) -> dict[str, Tensor]:

@@ -107,3 +107,21 @@ def test_ranks_with_seeds_of_their_own_keep_drawing_different_samples(tmp_path: 
 def test_state_that_belongs_to_each_rank_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     code, out = resume(tmp_path, text, 2, 3)
     assert code == EXIT_REFUSED and message in out, out
+
+
+def test_an_optimizer_that_divides_the_parameters_among_new_ranks_is_rejected(tmp_path: Path) -> None:
+    setup = """
+from torch.distributed.optim import ZeroRedundancyOptimizer
+optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.01)
+"""
+    code, out = resume(tmp_path, script(setup + SAMPLER), 1, 2)
+    assert code == EXIT_REFUSED and "sharded over 1 rank," in out, out
+
+
+def test_weights_that_differ_between_the_ranks_need_a_permission(tmp_path: Path) -> None:
+    """Nothing shows whether they are shards. Buffers that differ, as in the tests above, need none."""
+    text = script(SAMPLER).replace("model = nn.parallel.DistributedDataParallel(model)", "")
+    code, out = resume(tmp_path, text, 2, 3)
+    assert code == EXIT_REFUSED and "for each of 2 ranks" in out and "rank_state" in out, out
+    code, out = launch(tmp_path, "--ranks-per-group=3", "--allow-change=ranks", "--allow-change=rank_state")
+    assert code == EXIT_OK and "verified the resume" in out, out

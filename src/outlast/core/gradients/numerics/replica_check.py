@@ -32,7 +32,9 @@ def _compare(tensors: Mapping[str, Tensor], ranks: Ranks, layout: MeshLayout) ->
     contents = digest_inputs(t for t in tensors.values() if layout.has_replicas(t))
     for name, t in tensors.items():
         kind = kinds.setdefault((t.device_mesh, t.placements) if isinstance(t, DTensor) else None, len(kinds))
-        content = xxhash.xxh3_64_hexdigest(next(contents)) if layout.has_replicas(t) else ""
+        content = ""
+        if layout.has_replicas(t):  # zeros of two shapes or dtypes may have the same bytes
+            content = f"{t.dtype} {[*t.shape]} {xxhash.xxh3_64_hexdigest(next(contents))}"
         by_tensor[name] = position, _ = [str(shard_position(t)), content]
         by_kind[f"{kind} {position}"].update(content.encode())
     summaries = ranks.all({f"{layout.stage} {key}": h.hexdigest() for key, h in by_kind.items()})
