@@ -16,6 +16,7 @@ from torch import Tensor
 from transformers import ProgressCallback, Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
+from outlast.frameworks.monitors import monitor_of_transformers
 from outlast.frameworks.rejection import check_version
 from outlast.hf.decisions import FLAGS
 from outlast.hf.session import Session
@@ -90,9 +91,7 @@ class TrainerOverrides(Trainer):
         """Report a scheduled evaluation to the run. `on_evaluate` would also see those that a callback makes."""
         session = self._session
         if session and session.run and session.steps.current and metrics:
-            name = self.args.metric_for_best_model
-            monitor = f"eval_{name.removeprefix('eval_')}" if name else ""
-            session.run.report_evaluation(session.steps.current, metrics, monitor, bool(self.args.greater_is_better))
+            session.run.report_evaluation(session.steps.current, metrics, *monitor_of_transformers(self))
         return super()._determine_best_metric(metrics, *args, **kwargs)
 
     def _evaluated_weights(self, session: Session) -> AbstractContextManager[None]:

@@ -11,6 +11,7 @@ from typing import Any
 
 from outlast.core.events.phase_clock import timed_as
 from outlast.frameworks.interface import IntegrationRun
+from outlast.frameworks.monitors import monitor_of_lightning
 from outlast.lightning.attributes import UserAttributes
 from outlast.lightning.logs.leader import LeaderRole
 from outlast.lightning.step_cursor import StepCursor
@@ -78,8 +79,4 @@ class ValidationReporter:
         if not metrics or cursor.step is None or trainer.sanity_checking:
             return
         step = cursor.step if cursor.is_manual else cursor.num_counted  # the open step may still be accumulating
-        callbacks = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks
-        if callback := next((c for c in callbacks if getattr(c, "monitor", None) in metrics), None):
-            self._run.report_evaluation(step, metrics, callback.monitor, getattr(callback, "mode", "min") == "max")
-        else:
-            self._run.report_evaluation(step, metrics)
+        self._run.report_evaluation(step, metrics, *monitor_of_lightning(trainer, metrics))

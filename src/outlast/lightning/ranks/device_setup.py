@@ -2,6 +2,7 @@
 
 import functools
 import os
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any, cast
 
@@ -19,7 +20,7 @@ from outlast.utils.processes.rank_env import UNDER_TORCHRUN, RankEnv
 _ALL_DEVICES = ("auto", -1, "-1")
 
 
-def watch_new_trainers(root: str) -> None:
+def watch_new_trainers(root: str, runs_alone: Callable[[], bool]) -> None:
     """Make the trainers that a launched script creates use the GPUs and ranks of its group.
 
     The constructor would otherwise count the GPUs of other groups, and derive ranks from `LOCAL_RANK`, which counts all
@@ -27,6 +28,7 @@ def watch_new_trainers(root: str) -> None:
 
     Args:
         root: The name of Lightning's package.
+        runs_alone: Returns whether a new trainer will train without `survive`, and so keeps its own strategy.
     """
     connector = import_module(f"{root}.trainer.connectors.accelerator_connector")._AcceleratorConnector
     initialize = connector.__init__
@@ -38,10 +40,14 @@ def watch_new_trainers(root: str) -> None:
     def initialize_for_group(self: Any, *args: Any, **kwargs: Any) -> None:
         with exit_on_user_error():
             initialize(self, *args, **kwargs)
-            _adapt_strategy(self.strategy)
+            if not runs_alone():
+                _adapt_strategy(self.strategy)
 
     def resolve_for_group(self: Any) -> None:
         _report_devices(self)
+        if runs_alone():
+            resolve_auto(self)
+            return
         _drop_devices_without_ranks(self, RankEnv.from_env().size)
         if inherits(self.accelerator, ["CUDAAccelerator"]) and not _names_one_visible_gpu(self._devices_flag):
             self._devices_flag = gpu_count(self._devices_flag, self._num_nodes_flag, RankEnv.from_env().size)

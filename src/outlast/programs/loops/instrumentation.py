@@ -2,15 +2,18 @@
 
 import ast
 import builtins
+import inspect
 import runpy
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.machinery import SourceFileLoader
-from types import CodeType
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, NoReturn
 
 from outlast.config.context.launch_context import launch_context
-from outlast.config.context.loop_plan import RUNTIME, LoopSite, Nest
+from outlast.config.context.loop_plan import RUNTIME, LoopSite, Nest, has_training_loop
 from outlast.programs.loops import source
 from outlast.utils import user_program
 from outlast.utils.patching import replaced
@@ -59,6 +62,12 @@ def instrumenting(nests: Sequence[Nest], runtime: object, reject: Callable[[str]
         name = source.name_of_file(path)
         return compile_module(name, text, path) if name in modules else compile(text, path, *args, **kwargs)
 
+    for name in (modules & sys.modules.keys()) - {"__main__"}:  # as a `sitecustomize` may have imported
+        module = sys.modules[name]
+        if isinstance(module.__loader__, SourceFileLoader):
+            path = module.__loader__.path
+            _replace_functions(module, compile_module(name, Path(path).read_bytes(), path))
+
     with (
         replaced(runpy, "compile", compile_file),
         replaced(builtins, RUNTIME, runtime),
@@ -66,3 +75,15 @@ def instrumenting(nests: Sequence[Nest], runtime: object, reject: Callable[[str]
         replaced(user_program, "compile_script", lambda text, path: compile_module("__main__", text, path)),
     ):
         yield
+
+
+def _replace_functions(owner: ModuleType | type, body: CodeType) -> None:
+    """Give the functions of an imported module or of a class the code with training loops from its rewritten body."""
+    for code in body.co_consts:
+        if not isinstance(code, CodeType):
+            continue
+        member = vars(owner).get(code.co_name)
+        if isinstance(member, type):
+            _replace_functions(member, code)
+        elif isinstance(member, FunctionType) and has_training_loop(code):
+            inspect.unwrap(member).__code__ = code

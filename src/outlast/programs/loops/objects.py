@@ -16,6 +16,7 @@ from outlast.programs.state.deepspeed_state import is_deepspeed_optimizer
 from outlast.programs.state.optimizer_state import optimizers_in
 from outlast.programs.state.tracking.objects import Kind, Scope, attributes
 from outlast.programs.state.tracking.program import reachable_entries
+from outlast.programs.state.tracking.trainer_objects import describe_trainer_objects
 
 
 class SearchScope(Scope):
@@ -35,6 +36,7 @@ def find_objects(packages: Collection[str]) -> tuple[nn.Module, list[Any], dict[
         packages: The installed packages whose frames count as the script's.
     """
     scope = SearchScope(packages=packages)
+    describe_trainer_objects(scope)
     entries = reachable_entries(scope)
 
     def instances(kind: type) -> dict[str, Any]:

@@ -30,6 +30,7 @@ from outlast.programs.data.streams.hidden_state import reachable
 from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.diverted_writes import diverting_writes
 from outlast.programs.effects.muted_output import MutedOutput
+from outlast.programs.evaluation_events import Evaluation
 from outlast.programs.job_setup import check_code
 from outlast.programs.loops.caught_exceptions import describe_exception, may_end_training, rebuild_exception
 from outlast.programs.loops.changed_batches import BatchChanges, batch_size_of, length_of
@@ -56,6 +57,7 @@ from outlast.programs.migrations.own_resume import renumbered
 from outlast.programs.state.optimizer_state import optimizers_in
 from outlast.programs.state.structure_changes import StructureChanges
 from outlast.programs.state.tracking.side_effects import SideEffects
+from outlast.programs.state.tracking.trainer_objects import describe_trainer_objects
 from outlast.utils.patching import assigned
 
 
@@ -132,6 +134,8 @@ class ScriptTraining:
         self._structure.log = engine.log
         program = self._tracker.program
         program.scope.packages = packages
+        program.scope.relocates_paths = True
+        describe_trainer_objects(program.scope)
         program.untracked = options.get("untracked", ())
         program.roots["returned"] = self.returned
         program.roots["iterators"] = self._iterators.recipes
@@ -552,6 +556,12 @@ class ScriptTraining:
         self._examine()
         observer.clear()
         watch_warnings()
+
+    def report_evaluation(self, evaluation: Evaluation) -> None:
+        """Emit the event of a trainer's evaluation, unless that is no part of the run."""
+        is_discarded = self.cursor.is_returning or self.steps_after_stop
+        if evaluation.metrics and self._engine.ranks.rank == 0 and not is_discarded:
+            evaluation.emit(self._engine.events, self.step + self._observer.has_updated)
 
     def _examine(self) -> None:
         """Name what a checkpoint couldn't hold: after a process's first two steps, and at powers of two."""

@@ -35,7 +35,9 @@ from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.processes.signals import shield_loader_workers
 
 if TYPE_CHECKING:
+    from outlast.programs.evaluation_events import Evaluation
     from outlast.programs.loops.probes import Probes
+    from outlast.programs.loops.runtime import LoopRuntime
 
 MAX_WARM_UP_STEPS = 100
 """After this many steps in a loop that the launch can't resume, no trainer is expected any more."""
@@ -60,6 +62,7 @@ class OwnLoops:
         """Whether the first training is that of a trainer or of `outlast.run`."""
         self._lookups = RankLookups()
         self._probes: Probes | None = None
+        self._runtime: LoopRuntime | None = None
         self._patches = ExitStack()
         """Holds what stays replaced for the life of the process."""
         self._num_steps = 0
@@ -78,6 +81,7 @@ class OwnLoops:
             self._patches.enter_context((loaders := LoaderPositions()).installed())
             self._probes = Probes(self._plan.probes, self._add_probes)
             runtime = LoopRuntime(self._plan, loaders, self._probes, self._start_again, before_training)
+            self._runtime = runtime
             loaders.is_suspended = lambda: _is_training() and not runtime.training
             self._patches.enter_context(instrumenting(self._plan.nests, runtime, reject))
         elif not self._plan.obstacle:
@@ -95,6 +99,11 @@ class OwnLoops:
         if self._plan.hides_rank:  # a passing failure must not change what it computes
             self._start_again(LoopPlan(needs_rank=True))
         self._is_managed = True
+
+    def report_evaluation(self, evaluation: "Evaluation") -> None:
+        """Report a trainer's evaluation, if that is made inside the loops."""
+        if self._runtime and self._runtime.training:
+            self._runtime.training.report_evaluation(evaluation)
 
     def _on_early_failure(self, error: Exception) -> None:
         """Start again as plain `python` would, if torchrun's variables may have caused an error, or undo that."""

@@ -17,6 +17,7 @@ from outlast.launch.rank.unmodified.data_preparation import DataPreparation
 from outlast.launch.rank.unmodified.default_seed import RandomSeeds, use_default_seed
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.listing_order import order_listings
+from outlast.launch.rank.unmodified.lone_trainers import LoneTrainers
 from outlast.launch.rank.unmodified.output_dirs import OutputDirs
 from outlast.launch.rank.unmodified.own_loops import OwnLoops
 from outlast.launch.rank.unmodified.plain_loop import reject, supervise_training
@@ -103,8 +104,10 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     if plan.loops and output_dirs:  # first, so that its hook precedes that of `supervise_training`
         own_loops.install(before_training=output_dirs.share_created)
         launch_context.link_output_dir = output_dirs.link_to_first
-    if not (plan.loops and options.find_loops):
-        TrainerHooks(config, arguments, announces, before_training, own_loops.on_other_training).install()
+    lone = None
+    if plan.loops and output_dirs and options.find_loops:
+        lone = LoneTrainers(output_dirs.share, own_loops.report_evaluation)
+    TrainerHooks(config, arguments, announces, before_training, own_loops.on_other_training, lone).install()
     if launch_context.config.fault_tolerance.enable:  # not in a replay
         supervise_training(lambda: imports_outlast() or has_started(run_dir), own_loops.on_other_training)
     return after_training

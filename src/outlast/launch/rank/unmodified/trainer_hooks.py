@@ -14,6 +14,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.frameworks.subclasses import is_from
 from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.launch.rank.unmodified.lone_trainers import LoneTrainers, is_tuning
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES
 from outlast.launch.rank.unmodified.titan_builds import TitanBuilds
 from outlast.utils.import_hooks import when_imported
@@ -42,7 +43,8 @@ class TrainerHooks:
         arguments: Keyword arguments for `survive`.
         announces: Whether this is the process that logs that `survive` was applied.
         before_training: Called with the trainer just before `survive`.
-        on_start: Called first whenever a trainer starts to train.
+        on_start: Called first whenever a trainer starts to train with `survive`.
+        lone: Follows the transformers and Lightning trainers instead, if the launch resumes them as unchanged loops.
 
     Attributes:
         trainer: The last trainer on which `survive` was called, if any.
@@ -55,7 +57,9 @@ class TrainerHooks:
         announces: bool,
         before_training: Callable[[Any], None],
         on_start: Callable[[], None] = lambda: None,
+        lone: LoneTrainers | None = None,
     ) -> None:
+        self._lone = lone
         self._on_start = on_start
         self._before_training = before_training
         self._arguments = arguments
@@ -70,17 +74,30 @@ class TrainerHooks:
 
     def install(self) -> None:
         """Wrap the training methods of the supported trainers, now or when they are imported."""
-        self._titan_builds.install()
+        integrations = {_HF, _LIGHTNING}
+        if not launch_context.plan.options.find_loops:
+            self._titan_builds.install()
+            integrations.add(_TITAN)
         for name, integration in TRAINER_MODULES.items():
-            when_imported(name, functools.partial(self._wrap_trainers, integration))
+            if integration in integrations:
+                when_imported(name, functools.partial(self._wrap_trainers, integration))
+
+    def _runs_alone(self) -> bool:
+        """Return whether a transformers or Lightning trainer now trains without `survive`."""
+        return self._lone is not None and (bool(launch_context.plan.options.find_loops) or not imports_outlast())
 
     def _wrap_trainers(self, integration: str, module: ModuleType) -> None:
         """Wrap a `Trainer` and all of its subclasses, since `survive` must come before an override's own code."""
         base = module.Trainer
         if integration == _LIGHTNING:
             root = module.__name__.removesuffix(".trainer.trainer")
-            import_module(f"{_LIGHTNING}.ranks.device_setup").watch_new_trainers(root)
-            self._patches.enter_context(import_module(f"{_LIGHTNING}.logs.local_logs").keeping_csv_files(root))
+            import_module(f"{_LIGHTNING}.ranks.device_setup").watch_new_trainers(root, self._runs_alone)
+            if self._lone:
+                self._lone.follow_lightning(root)
+            else:
+                self._patches.enter_context(import_module(f"{_LIGHTNING}.logs.local_logs").keeping_csv_files(root))
+        elif integration == _HF and self._lone:
+            self._lone.follow_transformers(module)
 
         def wrap_methods(cls: Any) -> None:
             for name in _TRAINING_METHODS[integration]:
@@ -99,8 +116,10 @@ class TrainerHooks:
     def _wrap(self, method: Callable[..., Any], name: str, integration: str) -> Callable[..., Any]:
         @functools.wraps(method)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+            if self._lone and integration != _TITAN and self._runs_alone() and not _is_fault_tolerant(trainer):
+                return self._lone.train(method, trainer, *args, **kwargs)
             self._on_start()
-            if _is_fault_tolerant(trainer) or _is_tuning(trainer) or (self.trainer is None and imports_outlast()):
+            if _is_fault_tolerant(trainer) or is_tuning(trainer) or (self.trainer is None and imports_outlast()):
                 return method(trainer, *args, **kwargs)
             if attach := self._detached.pop(trainer, None):
                 attach(trainer)
@@ -138,8 +157,3 @@ def _is_fault_tolerant(trainer: Any) -> bool:
     if getattr(vars(trainer).get("train"), "__module__", "").startswith(f"{_TITAN}."):
         return True
     return is_from(trainer, _HF) or is_from(getattr(trainer, "fit_loop", None), _LIGHTNING)
-
-
-def _is_tuning(trainer: Any) -> bool:
-    """Return whether Lightning's `Tuner` is calling `fit` for a trial, whose training it then undoes."""
-    return any(getattr(callback, "_early_exit", False) for callback in getattr(trainer, "callbacks", None) or ())

@@ -20,6 +20,7 @@ from outlast.programs.state.tracking.ownership import summarize
 from outlast.programs.state.tracking.program import TrackedProgram
 from outlast.programs.state.tracking.records import ITERATOR, SECRET, Record
 from outlast.programs.state.tracking.snapshot import Change, Entry, Snapshot, is_exhausted, is_own_iterator, member
+from outlast.programs.state.tracking.trainer_objects import is_evaluation_setup
 from outlast.utils.messages.formatting import join_some
 from outlast.utils.references import reference_to
 
@@ -91,6 +92,8 @@ class LostValues:
         self._slots = dict[str, _Slot]()
         self._late_modules = list[Snapshot]()
         self._out_of_sight = dict[str, str]()
+        self._is_at_top = False
+        """Whether an outer loop has begun a pass, and has run none of its code yet."""
 
     def add(self, name: str, problem: str) -> None:
         """Count a value as lost from now on, although no examination shows it."""
@@ -104,8 +107,18 @@ class LostValues:
 
     def before_repeated_code(self) -> None:
         """Note that an outer loop begins a pass. A restarted process repeats the code from here to the next loop."""
+        self._is_at_top = True
         for slot, value in self._read(self._slots.values()):
             slot.update(value)
+
+    def on_moment(self, changes: Sequence[Change], records: Sequence[Record]) -> None:
+        """Follow the unstorable values among some changes. Repeated code may first replace one in a later pass."""
+        for change, record in zip(changes, records, strict=True):
+            if _needs_slot(change, record) and record.name not in self._slots:
+                slot = self._slots[record.name] = _Slot.of(change)
+                if self._is_at_top:
+                    slot.update(change.value)
+        self._is_at_top = False
 
     def after_repeated_code(self, depth: int, is_first_pass: bool) -> None:
         """Note that the next loop is entered, which has a given depth."""
@@ -146,6 +159,8 @@ class LostValues:
             is_recreated = record.name in recreated and record.problem != ITERATOR
             if not record.problem or is_recreated or program.has_state_dict(change):
                 marked.append(record)
+            elif is_evaluation_setup(change):
+                marked.append(Record.unstored(change, record.problem)._replace(is_optional=True))
             elif program.is_dead(change) or (record.problem == ITERATOR and _wraps_loop(change)):
                 marked.append(record._replace(is_optional=True))
             elif _needs_slot(change, record):

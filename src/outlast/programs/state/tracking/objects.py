@@ -109,10 +109,12 @@ class Scope:
         opaque_types: Classes whose instances aren't inspected.
         filters: Class -> a function of an instance and an attribute's name that returns whether to inspect it.
         packages: The installed packages that count as the user's, because they run the loop.
+        stateless_code: Those of them whose modules and classes have no state, and would take seconds to inspect.
         follows_code: Whether to inspect the user's classes, closures and Python modules.
         tracks_modes: Whether the `training` flags of registered modules count.
         tracks_loggers: Whether to inspect Fabric's loggers. With peers, only the leader would have their rows, so that
             its loss would roll the run back.
+        relocates_paths: Whether an absolute path below the working directory follows that to another host.
         initial_modules: The names of the Python modules that were imported when the loop began.
         omitted_variables: The variables that aren't inspected for now, by the `__name__` among them.
     """
@@ -123,9 +125,11 @@ class Scope:
     opaque_types: tuple[type, ...] = ()
     filters: Mapping[Any, Callable[[Any, str], bool]] = dataclasses.field(default_factory=dict)
     packages: Collection[str] = ()
+    stateless_code: Collection[str] = ()
     follows_code: bool = True
     tracks_modes: bool = False
     tracks_loggers: bool = False
+    relocates_paths: bool = False
     initial_modules: Collection[str] = dataclasses.field(default_factory=lambda: sys.modules)
     omitted_variables: Mapping[str, Collection[str]] = dataclasses.field(default_factory=dict)
 
@@ -136,6 +140,10 @@ class Scope:
     def is_users(self, module: Any) -> bool:
         """Return whether the Python module with this name is part of the user's program."""
         return type(module) is str and (module.partition(".")[0] in self.packages or is_user_module(module))
+
+    def may_have_state(self, module: Any) -> bool:
+        """Return whether the globals and the classes of the Python module with this name are inspected."""
+        return self.is_users(module) and module.partition(".")[0] not in self.stateless_code
 
     def is_imported_late(self, module: Any) -> bool:
         """Return whether training has imported a library's module, so that a restarted process may lack it."""
@@ -156,7 +164,8 @@ class Scope:
             return Kind.OBJECT if memory.nbytes <= MAX_C_DATA_BYTES else Kind.OPAQUE
         if issubclass(cls, _CODE):
             module = attributes(value).get("__name__") if issubclass(cls, types.ModuleType) else value.__module__
-            return Kind.OBJECT if self.follows_code and self.is_users(module) else Kind.OPAQUE
+            is_followed = self.is_users(module) if cls is types.FunctionType else self.may_have_state(module)
+            return Kind.OBJECT if self.follows_code and is_followed else Kind.OPAQUE
         return self.kind_in_library(value) if self.is_in_library(value) else Kind.OBJECT
 
     def is_in_library(self, value: Any) -> bool:
@@ -258,7 +267,7 @@ class Scope:
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
         cells.pop("__classdict__", None)  # through which annotations see their class, whose variables are inspected
         found: dict[str, Any] = {"__defaults__": function.__defaults__, **cells}
-        if self.is_users(function.__globals__.get("__name__")):
+        if self.may_have_state(function.__globals__.get("__name__")):
             found["__globals__"] = function.__globals__
         return found
 

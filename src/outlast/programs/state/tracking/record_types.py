@@ -18,6 +18,7 @@ import weakref
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, cast
@@ -140,6 +141,22 @@ def encode_torch_device(device: torch.device) -> list[Any]:
 def _decode_torch_device(_: Reader, place: Place, device: int) -> torch.device:
     is_alike = isinstance(place.present, torch.device) and (place.present.type == "cpu") == (device is True)
     return place.present if is_alike else decode_device(device)
+
+
+def encode_text(text: str) -> str | list[Any]:
+    """Encode a string. An absolute path below the working directory, such as that of a saved model, follows that."""
+    directory = f"{Path.cwd()}/" if text.startswith("/") else ""
+    if not (directory and text.startswith(directory)):
+        return text
+    return ["path in", directory, text.removeprefix(directory)]
+
+
+@_decodes("path in")
+def _decode_path(_: Reader, __: Place, directory: str, relative: str) -> str:
+    earlier = f"{directory}{relative}"
+    moved = f"{Path.cwd()}/{relative}"
+    has_stayed = os.path.lexists(earlier) and not os.path.lexists(moved)  # as a dataset may
+    return earlier if has_stayed else moved
 
 
 def encode_int(value: int) -> list[Any]:

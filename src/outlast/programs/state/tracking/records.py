@@ -356,7 +356,9 @@ class RecordWriter(_References, Encoder):
         concealed = credentials.conceal(text, name)
         if credentials.lacks_secret(text) or (concealed != text and credentials.is_withheld(text, concealed)):
             self._problems[Kind.VALUE] = SECRET
-        return text if concealed == text else ["secret", concealed]
+        if concealed != text:
+            return ["secret", concealed]
+        return record_types.encode_text(text) if self.snapshot.scope.relocates_paths else text
 
     def _unsupported(self, value: Any, kind: Kind) -> list[str]:
         kind = Kind.RESOURCE if is_own_iterator(value) else kind

@@ -283,6 +283,7 @@ class StateTracker:
             records = {change.subject: Record.unstored(change) for change in changes}
             short = [c for c in changes if c.action != "append" or len(c.value) <= _EPOCH_START_ITEMS]
             written = self.program.write(short)
+            self.lost.on_moment(short, written)
             while len(fitting := _within_budget(short, written)) < len(short):
                 short = fitting
                 written = self.program.write(short)  # again, because a record may refer to the values in another

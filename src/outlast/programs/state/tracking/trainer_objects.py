@@ -1,0 +1,62 @@
+"""What the objects of transformers and Lightning are, for a trainer whose own loops are resumed.
+
+Such a library counts as part of the script, so its state is found like any other. This only names what isn't state.
+"""
+
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from outlast.programs.state.tracking.objects import MISSING, Scope
+from outlast.programs.state.tracking.snapshot import Change
+
+_LIGHTNING_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+_OF_PROCESS = (
+    "transformers.trainer_callback:ProgressCallback",
+    "transformers.trainer_utils:TrainerMemoryTracker",
+    "transformers.utils.notebook:NotebookProgressCallback",
+    "LIGHTNING.callbacks:ProgressBar",
+    "LIGHTNING.profilers:Profiler",
+    "LIGHTNING.trainer.connectors.signal_connector:_SignalConnector",
+)
+"""The classes whose instances show, measure or stop one process."""
+
+
+def describe_trainer_objects(scope: Scope) -> None:
+    """Keep a scope from inspecting what belongs to the process, and what each evaluation assigns before it reads it."""
+    scope.stateless_code = ("transformers", "lightning", "pytorch_lightning")
+    scope.opaque_types += tuple(cls for name in _OF_PROCESS for cls in _imported_classes(name))
+    filters = {
+        "transformers.trainer_callback:CallbackHandler": lambda _, name: name != "eval_dataloader",
+        "LIGHTNING.utilities.combined_loader:CombinedLoader": _is_loader_state,
+    }
+    scope.filters = {
+        **scope.filters,
+        **{cls: is_inspected for name, is_inspected in filters.items() for cls in _imported_classes(name)},
+    }
+
+
+def is_evaluation_setup(change: Change) -> bool:
+    """Return whether a trainer has made a loader for its evaluations, as it does whenever it finds none."""
+    if change.action != "set" or not (change.old is None or change.old is MISSING):
+        return False
+    owners = {
+        "_eval_dataloaders": "transformers.trainer:Trainer",
+        "_combined_loader": "LIGHTNING.loops.evaluation_loop:_EvaluationLoop",
+        "_data_fetcher": "LIGHTNING.loops.evaluation_loop:_EvaluationLoop",
+    }
+    return change.key in owners and isinstance(change.entry.value, tuple(_imported_classes(owners[change.key])))
+
+
+def _is_loader_state(loader: Any, name: str) -> bool:
+    """Return whether to inspect an attribute of a `CombinedLoader`. Only an evaluation may have a sequential one."""
+    return name != "_iterator" or vars(loader).get("_mode") != "sequential"
+
+
+def _imported_classes(name: str) -> Iterator[type]:
+    """Yield the class `MODULE:CLASS` if it is imported. `LIGHTNING` stands for each of that library's packages."""
+    module_name, _, class_name = name.partition(":")
+    for each in {module_name.replace("LIGHTNING", package) for package in _LIGHTNING_PACKAGES}:
+        cls = getattr(sys.modules.get(each), class_name, None)
+        if cls:
+            yield cls
