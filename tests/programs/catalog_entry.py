@@ -6,6 +6,7 @@ WAY is one of:
     stopped      The same, but the first process in this directory gets SIGTERM.
     launched     With `survive` and more steps.
     killed       The same, but the first leader is killed, and microbatches are slow enough to be worth dividing.
+    alone        Without `survive`. The run gets SIGTERM and later SIGKILL, each once in the parent directory.
 """
 
 import json
@@ -43,6 +44,10 @@ class Observer:
             self.draws_random_numbers |= rng_states() != self.rng_states
 
     def after_step(self, step: int) -> None:
+        number = {self.fault_step - 2: signal.SIGTERM, self.fault_step + 1: signal.SIGKILL}.get(step)
+        if self.way == "alone" and number and not Path("..", number.name).exists():
+            mark(Path("..", number.name))
+            os.kill(os.getpid(), number)
         if step != self.fault_step or FAULT_MARKER.exists():
             return
         print(FAULT_STEP_LINE, flush=True)
@@ -70,7 +75,7 @@ def main(entry: str, way: str) -> None:
     initial = weights_of(training.model) if way == "plain" else {}
     if way in ("launched", "killed"):
         training.extend()
-    if way != "plain":
+    if way not in ("plain", "alone"):
         training.survive()
     if way == "killed":
         training.model.register_forward_hook(lambda model, *_: time.sleep(MICROBATCH_S * model.training))

@@ -17,7 +17,7 @@ import forked
 import torch
 
 from catalog.kinds import KINDS, load_kind
-from catalog.trial import try_heal, try_restart
+from catalog.trial import try_alone, try_heal, try_restart
 from catalog.verdict import Status
 
 ENVIRONMENT = {
@@ -27,7 +27,7 @@ ENVIRONMENT = {
     "TRL_EXPERIMENTAL_SILENCE": "1",
     "CUDA_VISIBLE_DEVICES": "",
 }
-LAZY_IMPORTS = ("torchdata.stateful_dataloader",)
+LAZY_IMPORTS = ("torchdata.stateful_dataloader", "outlast.programs.loops.runtime")
 """Modules that each run would otherwise import for itself."""
 
 
@@ -36,6 +36,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("selection", nargs="*", default=[*KINDS], metavar="KIND[/NAME]", help=", ".join(KINDS))
     parser.add_argument("--sample", type=int, metavar="N", help="take a seeded sample of N entries from each KIND")
     parser.add_argument("--heal", choices=["none", "one", "all"], default="one", help="how many of a kind also heal")
+    parser.add_argument("--alone", action="store_true", help="resume each trainer as an unchanged loop, and heal none")
     parser.add_argument("--directory", type=Path, help="where the runs of failed entries are kept")
     args = parser.parse_args()
     for kind, _, name in (selected.partition("/") for selected in args.selection):
@@ -73,9 +74,9 @@ def main() -> int:
     counts, failed = defaultdict(Counter), list[str]()
     for kind, name in select(args.selection, args.sample):
         entry = f"{kind}/{name}"
-        verdict = try_restart(entry, root / entry)
+        verdict = try_alone(entry, root / entry) if args.alone else try_restart(entry, root / entry)
         heals = args.heal == "all" or (args.heal == "one" and name == load_kind(kind).healed)
-        if heals and verdict.status == Status.SURVIVES:
+        if heals and not args.alone and verdict.status == Status.SURVIVES:
             verdict = try_heal(entry, root / entry)
         print(": ".join(filter(None, (entry, verdict.status, verdict.reason))), flush=True)
         counts[kind][verdict.status] += 1
@@ -85,7 +86,7 @@ def main() -> int:
             shutil.rmtree(root / entry)
     print_counts(counts)
     if failed:
-        print(f"\nThe failed runs are in {root}. To repeat them: scripts/catalog", *failed)
+        print(f"\nThe failed runs are in {root}. To repeat them: scripts/catalog", *["--alone"] * args.alone, *failed)
         return 1
     shutil.rmtree(root)
     return 0

@@ -12,7 +12,7 @@ from safetensors.torch import load
 
 from catalog.expectations import is_required
 from catalog.kinds import load_kind
-from catalog.verdict import Outcome, Status, Verdict, difference, judge, warnings_in
+from catalog.verdict import Outcome, Status, Verdict, difference, judge, judge_alone, warnings_in
 from outlast.core.events import read_events
 
 PROGRAM = str(PROGRAMS_DIR / "catalog_entry.py")
@@ -24,11 +24,28 @@ def try_restart(entry: str, directory: Path) -> Verdict:
     _preload(entry)
     plain = _run(directory / "plain", PROGRAM, entry, "plain")
     if plain.code:
-        return Verdict(Status.FAILED if is_required(entry) else Status.NOT_TESTED, f"without outlast: {plain.error}")
+        return _untested(entry, plain)
     undisturbed = _run(directory / "undisturbed", PROGRAM, entry, "undisturbed")
     stopped = _run(directory / "restarted", PROGRAM, entry, "stopped")
     resumed = _run(directory / "restarted", PROGRAM, entry, "stopped")
     return judge(entry, plain, undisturbed, stopped, resumed)
+
+
+def try_alone(entry: str, directory: Path) -> Verdict:
+    """Train an entry without outlast, and as an unchanged loop that is stopped, moved to an empty disk and killed."""
+    _preload(entry)
+    plain = _run(directory / "plain", PROGRAM, entry, "plain")
+    if plain.code:
+        return _untested(entry, plain)
+    checkpoints = [
+        f"--checkpoint.store={directory}/store",
+        "--checkpoint.interval=1",
+        "--checkpoint.async_mode=disabled",
+    ]
+    launch = [*OUTLAST, "launch", PROGRAM, "--find-loops=true", "--page=off", *checkpoints, "--", entry, "alone"]
+    stopped = _run(directory / "stopped", *launch)
+    resumed = _run(directory / "resumed", *launch)
+    return judge_alone(plain, stopped, resumed)
 
 
 def try_heal(entry: str, directory: Path) -> Verdict:
@@ -48,6 +65,10 @@ def try_heal(entry: str, directory: Path) -> Verdict:
     if not _has_split_after_heal(directory / "healed/run"):
         return Verdict(Status.FAILED, "no group has healed and then computed a part of a share")
     return Verdict(Status.SURVIVES, "also heals")
+
+
+def _untested(entry: str, plain: Outcome) -> Verdict:
+    return Verdict(Status.FAILED if is_required(entry) else Status.NOT_TESTED, f"without outlast: {plain.error}")
 
 
 def _has_split_after_heal(run_dir: Path) -> bool:

@@ -81,6 +81,17 @@ def judge(entry: str, plain: Outcome, undisturbed: Outcome, stopped: Outcome, re
     return Verdict(Status.SURVIVES, "rounds unlike the plain run" if difference(undisturbed, plain) else "")
 
 
+def judge_alone(plain: Outcome, stopped: Outcome, resumed: Outcome) -> Verdict:
+    """Judge an entry that is resumed as an unchanged loop. It has no exception, and no difference is rounding."""
+    if problem := _restart_problem(plain, stopped, resumed):
+        return Verdict(Status.FAILED, problem)
+    if resumed.output.count("resumed from step") != 2:
+        return Verdict(Status.FAILED, "it wasn't resumed after both faults")
+    if warnings := warnings_in(stopped.output + resumed.output):
+        return Verdict(Status.FAILED, f"false {warnings[0]}")
+    return Verdict(Status.SURVIVES)
+
+
 def _restart_problem(undisturbed: Outcome, stopped: Outcome, resumed: Outcome) -> str:
     if stopped.code != EXIT_STOPPED:
         return f"the run didn't stop as asked: {stopped.error}"

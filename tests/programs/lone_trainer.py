@@ -1,0 +1,163 @@
+"""`lone_trainer.py LIBRARY [FEATURE…]`: an ordinary script of transformers, TRL or Lightning, with faults.
+
+It shuffles, has dropout, evaluates and saves the trainer's checkpoints. `result.json` gets a hash of its weights and
+what it has logged. `FAULTS` names a directory with a file `STEP-SIGNAL` for each signal that it sends itself once.
+"""
+
+import hashlib
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+LIBRARY, *FEATURES = sys.argv[1:]
+
+
+def after_step(step: int) -> None:
+    for marker in Path(os.environ.get("FAULTS", "no-faults")).glob(f"{step}-*"):
+        marker.unlink()
+        os.kill(os.getpid(), signal.Signals[marker.name.partition("-")[2]])
+
+
+def finish(model: nn.Module, **logs: Any) -> None:
+    weights = repr([tensor.tolist() for tensor in model.state_dict().values()])
+    Path("result.json").write_text(json.dumps({"weights": hashlib.sha256(weights.encode()).hexdigest(), **logs}))
+
+
+def train_transformers() -> None:
+    import transformers
+
+    class Faults(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs) -> None:
+            after_step(state.global_step)
+
+    config = transformers.GPT2Config(vocab_size=16, n_embd=8, n_layer=1, n_head=1, bos_token_id=1, eos_token_id=1)
+    model = transformers.GPT2LMHeadModel(config)
+    rows = [{"input_ids": row, "labels": row} for row in torch.randint(2, 16, (28, 6)).tolist()]
+    arguments: dict[str, Any] = {
+        "output_dir": "out",
+        "num_train_epochs": 4,
+        "per_device_train_batch_size": 2,
+        "gradient_accumulation_steps": 3,
+        "learning_rate": 0.05,
+        "logging_steps": 4,
+        "eval_strategy": "steps",
+        "eval_steps": 3,
+        "save_steps": 3,
+        "save_total_limit": 2,
+        "load_best_model_at_end": True,
+        "report_to": [each for each in FEATURES if each in ("tensorboard", "wandb")],
+        "dataloader_num_workers": 2 * ("workers" in FEATURES),
+        "auto_find_batch_size": "find_batch_size" in FEATURES,
+        "use_cpu": not torch.cuda.is_available(),
+        "bf16": False,
+    }
+    if "epochs" in FEATURES:
+        arguments |= {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
+    callbacks = [Faults(), transformers.EarlyStoppingCallback(50)]
+    if LIBRARY == "trl":
+        import datasets
+        import peft
+        import trl
+        from catalog.hf_training import number_tokenizer
+
+        data = datasets.Dataset.from_list(rows)
+        lora = peft.LoraConfig(r=2, lora_dropout=0.1, fan_in_fan_out=True)
+        arguments = trl.SFTConfig(**arguments)
+        trainer = trl.SFTTrainer(
+            model, arguments, None, data, data.take(4), number_tokenizer(), callbacks=callbacks, peft_config=lora
+        )
+    else:
+        arguments = transformers.TrainingArguments(**arguments)
+        trainer = transformers.Trainer(model, arguments, None, rows, rows[:4], callbacks=callbacks)
+    trainer.train(resume_from_checkpoint=os.environ.get("START"))
+    trainer.save_model("final")
+    timings = ("_runtime", "_per_second")
+    logs = [{key: row[key] for key in row if not key.endswith(timings)} for row in trainer.state.log_history]
+    finish(trainer.model, logs=logs, best=trainer.state.best_model_checkpoint)
+
+
+class Stream(IterableDataset):
+    def __init__(self, rows: torch.Tensor) -> None:
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows[torch.randperm(len(self.rows))])
+
+
+def train_lightning() -> None:
+    import lightning
+    import torchmetrics
+    from lightning.pytorch import callbacks, loggers
+
+    class Module(lightning.LightningModule):
+        def __init__(self, lr: float) -> None:
+            super().__init__()
+            self.save_hyperparameters()
+            self.network = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 1))
+            self.rows = torch.randn(20, 4)
+            self.error = torchmetrics.MeanAbsoluteError()
+            self.means = []
+
+        def train_dataloader(self) -> DataLoader:
+            if "stream" in FEATURES:
+                return DataLoader(Stream(self.rows), 4)
+            return DataLoader(self.rows, 4, shuffle=True, num_workers=2 * ("workers" in FEATURES))
+
+        def val_dataloader(self) -> DataLoader:
+            return DataLoader(self.rows[:8], 4)
+
+        def training_step(self, batch: torch.Tensor) -> torch.Tensor:
+            output = self.network(batch)[:, 0]
+            loss = (output - batch.sum(1)).square().mean()
+            self.error(output, batch.sum(1))
+            self.log_dict({"loss": loss, "error": self.error}, on_step=True, on_epoch=True, prog_bar=True)
+            return loss
+
+        def validation_step(self, batch: torch.Tensor) -> None:
+            self.log("val_loss", (self.network(batch)[:, 0] - batch.sum(1)).square().mean())
+
+        def on_train_batch_end(self, *_: object) -> None:
+            after_step(self.trainer.fit_loop.total_batch_idx + 1)
+
+        def on_train_epoch_end(self) -> None:
+            self.means.append({name: value.item() for name, value in self.trainer.callback_metrics.items()})
+
+        def configure_optimizers(self) -> Any:
+            optimizer = torch.optim.AdamW(self.parameters(), self.hparams["lr"])
+            scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, threshold=0.5, patience=0)
+            return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "val_loss"}
+
+    module = Module(0.05)
+    checkpoints = callbacks.ModelCheckpoint(monitor="val_loss", save_last=True)
+    chosen = [checkpoints, callbacks.EarlyStopping("val_loss", patience=50), callbacks.LearningRateMonitor()]
+    if "schedule" in FEATURES:
+        chosen.append(callbacks.GradientAccumulationScheduler({0: 1, 2: 2}))
+    if "pruning" in FEATURES:
+        chosen.append(callbacks.ModelPruning("l1_unstructured", amount=0.1))
+    if "tqdm" in FEATURES:
+        chosen.append(callbacks.TQDMProgressBar())
+    logger = loggers.CSVLogger("logs")
+    trainer = lightning.Trainer(
+        max_epochs=4,
+        callbacks=chosen,
+        logger=[logger, loggers.TensorBoardLogger("board")],
+        log_every_n_steps=2,
+        val_check_interval=2 if "often" in FEATURES else None,
+        reload_dataloaders_every_n_epochs=int("reload" in FEATURES),
+    )
+    trainer.fit(module, ckpt_path=os.environ.get("START"))
+    rows = Path(logger.log_dir, "metrics.csv").read_text().splitlines()
+    best = os.path.relpath(checkpoints.best_model_path)
+    finish(module, means=module.means, rows=rows, best=best, validated=trainer.validate(module, ckpt_path="best"))
+
+
+if __name__ == "__main__":
+    torch.manual_seed(1)
+    train_lightning() if LIBRARY == "lightning" else train_transformers()
