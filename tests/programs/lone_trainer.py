@@ -54,6 +54,7 @@ def train_transformers() -> None:
         "load_best_model_at_end": True,
         "report_to": [each for each in FEATURES if each in ("tensorboard", "wandb")],
         "dataloader_num_workers": 2 * ("workers" in FEATURES),
+        "dataloader_persistent_workers": "workers" in FEATURES,
         "auto_find_batch_size": "find_batch_size" in FEATURES,
         "use_cpu": not torch.cuda.is_available(),
         "bf16": False,
@@ -111,7 +112,7 @@ def train_lightning() -> None:
             return DataLoader(self.rows, 4, shuffle=True, num_workers=2 * ("workers" in FEATURES))
 
         def val_dataloader(self) -> DataLoader:
-            return DataLoader(self.rows[:8], 4)
+            return DataLoader(torch.randn(8, 4), 4)
 
         def training_step(self, batch: torch.Tensor) -> torch.Tensor:
             output = self.network(batch)[:, 0]
@@ -149,6 +150,7 @@ def train_lightning() -> None:
         callbacks=chosen,
         logger=[logger, loggers.TensorBoardLogger("board")],
         log_every_n_steps=2,
+        num_sanity_val_steps=0 if "unchecked" in FEATURES else 2,
         val_check_interval=2 if "often" in FEATURES else None,
         reload_dataloaders_every_n_epochs=int("reload" in FEATURES),
     )

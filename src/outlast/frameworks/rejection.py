@@ -1,17 +1,24 @@
 """How the integrations reject a trainer's settings, or the installed version of its framework."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import ConfigError
 from outlast.utils.tested_versions import NEWEST_TESTED, warn_if_untested
 
 
+def reject_undividable(message: str) -> NoReturn:
+    """Raise a `ConfigError` for a trainer whose steps groups can't share, unless the launch can resume it unchanged."""
+    launch_context.on_undividable()
+    raise ConfigError(message)
+
+
 def reject_unsupported(trainer: Any, unsupported: Mapping[str, bool]) -> None:
-    """Raise a `ConfigError` for the first unsupported setting of a trainer, given message -> whether it applies."""
+    """Call `reject_undividable` for the first unsupported setting of a trainer, given message -> whether it applies."""
     for message, applies in unsupported.items():
         if applies:
-            raise ConfigError(f"survive({type(trainer).__name__}): {message}")
+            reject_undividable(f"survive({type(trainer).__name__}): {message}")
 
 
 def check_version(library: str, version: str, missing: Iterable[str]) -> None:

@@ -19,7 +19,7 @@ from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, OffloadPolicy
 from transformers import __version__
 
-from outlast.errors import ConfigError
+from outlast.frameworks.rejection import reject_undividable
 from outlast.utils.patching import assigned
 
 
@@ -68,7 +68,7 @@ class FsdpSharding:
         plugin = state.fsdp_plugin
         if plugin.fsdp_version != 2:
             remedy = "FSDP_VERSION=2 in the environment" if __version__ < "5" else 'fsdp_config={"version": 2}'
-            raise ConfigError(f"fsdp is FSDP{plugin.fsdp_version}: expected FSDP2; set {remedy}")
+            reject_undividable(f"fsdp is FSDP{plugin.fsdp_version}: expected FSDP2; set {remedy}")
         if isinstance(policy := plugin.mixed_precision_policy, MixedPrecisionPolicy):  # for exact accumulation
             plugin.mixed_precision_policy = dataclasses.replace(policy, reduce_dtype=torch.float32)
         if trainer.args.device.type == "cpu":

@@ -30,6 +30,7 @@ from outlast.programs.records.loop_files import LOOPS, read_loop_plan
 from outlast.utils.files.atomic_fs import write_atomic
 
 _PORT = "port its loop to outlast.run, as `outlast docs own-loop` shows"
+_TRAINER_PACKAGES = ("transformers", "lightning.pytorch", "pytorch_lightning")
 
 
 def first_plan(options: LaunchOptions, run_dir: Path, is_in_use: bool = False) -> LoopPlan | None:
@@ -57,8 +58,21 @@ def first_plan(options: LaunchOptions, run_dir: Path, is_in_use: bool = False) -
         return LoopPlan(obstacle=obstacle)
     plan = read_loop_plan(run_dir) or (LoopPlan(obstacle=obstacle) if script_options.find_loops else None)
     if plan and plan.nests and obstacle:
-        raise ConfigError(f"this run's script trains in its own loop, but {obstacle}")
+        raise ConfigError(_describe_conflict(plan, obstacle))
     return plan
+
+
+def _describe_conflict(plan: LoopPlan, obstacle: str) -> str:
+    """Return the message for a launch that can't resume a stored run's loops."""
+    trainers = tuple(f"{package}." for package in _TRAINER_PACKAGES)
+    if not any(site.module.startswith(trainers) for nest in plan.nests for site in nest):
+        return f"this run's script trains in its own loop, but {obstacle}"
+    return (
+        "this run resumes its trainer unchanged, on one group, so no pool can share its steps: omit the options of a "
+        "pool, or get its newest weights with `outlast download STORE DIR --weights` and start a new run from them in "
+        "another store. A run that begins with --data-parallel N, and without --find-loops, can be joined if groups "
+        "can share its trainer's steps"
+    )
 
 
 def describe_obstacle(options: LaunchOptions) -> str:
@@ -158,6 +172,10 @@ class LoopWatcher:
         has_trained = bool(self.plan and self.plan.nests)
         if self.plan and plan.probes != self.plan.probes:
             self._loop.log("those few steps were only a trial, so starting again without their checkpoints")
+            _forget_trainings(run_dir, store, self._loop.training)
+            self._loop.forget_trainings()
+        elif self.plan and plan.includes_trainers and not self.plan.includes_trainers:
+            self._loop.log("groups couldn't share this trainer's steps, so starting again to resume it as it is")
             _forget_trainings(run_dir, store, self._loop.training)
             self._loop.forget_trainings()
         elif plan.needs_rank:

@@ -6,7 +6,8 @@ from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
 from outlast.config.context.training_context import TrainingContext
-from outlast.errors import ConfigError, exit_on_user_error
+from outlast.errors import exit_on_user_error
+from outlast.frameworks.rejection import reject_undividable
 from outlast.lightning.data.loader_sources import snapshot_unseeded_samplers
 from outlast.lightning.hooks import Phase, reseed
 from outlast.lightning.internals import Mixin, end_restart, import_for
@@ -219,7 +220,7 @@ def _reopen_epoch(loop: Any, session: Session) -> None:
 def _check_module(loop: Any, fetcher: Any) -> None:
     module = loop.trainer.lightning_module
     if isinstance(fetcher, import_for(loop.trainer, "loops.fetchers")._DataLoaderIterDataFetcher):
-        raise ConfigError(
+        reject_undividable(
             f"{type(module).__name__}.training_step takes dataloader_iter: expected a batch, so that groups can share "
             "the batches"
         )

@@ -111,6 +111,7 @@ class _FaultTolerantFit:
         if isinstance(trainer.fit_loop, FitLoop):  # an enclosing call has adapted it
             return self.__wrapped__(model, *args, **kwargs)
         if trainer.world_size > 1 and not getattr(model, "automatic_optimization", True):
+            launch_context.on_undividable()
             raise exit_for_error(
                 ConfigError(
                     f"{type(model).__name__}.automatic_optimization = False on {trainer.world_size} devices: expected "

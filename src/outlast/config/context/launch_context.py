@@ -69,6 +69,8 @@ class LaunchContext:
     on_several_devices: Callable[[int, bool], None] = lambda count, takes_all_gpus: None
     """Called with the number of devices of a trainer that has several, and with whether it has just taken all visible
     GPUs. It may not return."""
+    on_undividable: Callable[[], None] = lambda: None
+    """Called before a trainer is rejected because groups couldn't share its steps. It may not return."""
     place_training: Callable[..., None] = lambda own_dir, is_custom_loop: None
     """Called with the directory that the program has chosen for a training, before its location is read from `plan`."""
     link_output_dir: Callable[[Path, Path], None] = lambda mine, first: None

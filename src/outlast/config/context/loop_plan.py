@@ -4,7 +4,7 @@ See `outlast.programs.loops` for the mechanism. These values are stored with the
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import CodeType
 from typing import Any
 
@@ -66,6 +66,7 @@ class LoopPlan:
         manual: The indices of the nests that update their weights without `torch.optim`.
         callers: The loops of the nests that take their items from a generator in which the next loops are.
         probes: The lines under which those loops only make trial steps before the first training.
+        includes_trainers: Whether the loops of a transformers or Lightning trainer count as the script's own.
     """
 
     nests: tuple[Nest, ...] = ()
@@ -75,6 +76,7 @@ class LoopPlan:
     manual: tuple[int, ...] = ()
     callers: tuple[LoopSite, ...] = ()
     probes: tuple[ProbeSite, ...] = ()
+    includes_trainers: bool = False
 
     def is_manual(self, nest: Nest) -> bool:
         """Return whether one of the nests updates its weights without `torch.optim`."""
@@ -87,4 +89,5 @@ class LoopPlan:
         manual = tuple(values.get("manual", ()))
         callers = tuple(LoopSite(**site) for site in values.get("callers", ()))
         probes = tuple(ProbeSite(**site) for site in values.get("probes", ()))
-        return cls(nests, values["obstacle"], values["hides_rank"], values["needs_rank"], manual, callers, probes)
+        plan = cls(nests, values["obstacle"], values["hides_rank"], values["needs_rank"], manual, callers, probes)
+        return replace(plan, includes_trainers=values.get("includes_trainers", False))

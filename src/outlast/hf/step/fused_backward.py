@@ -6,6 +6,7 @@ from typing import Any
 from outlast.config.context import remedies
 from outlast.config.context.launch_context import launch_context
 from outlast.errors import ConfigError
+from outlast.frameworks.rejection import reject_undividable
 from outlast.utils.messages.log import logger
 
 
@@ -19,7 +20,7 @@ def check_start(trainer: Any, options: Mapping[str, Any]) -> None:
     """Reject an optimizer that updates weights during backward, except in one process with `survive(check=False)`."""
     is_allowed = launch_context.num_groups <= 1 and trainer.args.world_size == 1 and not options.get("check", True)
     if (name := optimizer_name(trainer.args)) and not is_allowed:
-        raise ConfigError(
+        reject_undividable(
             f"survive({type(trainer).__name__}): optim={name!r} updates the weights during backward: expected an "
             f"optimizer that does so in step(), or one process and {remedies.option('check', False)}"
         )

@@ -15,6 +15,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from outlast.config.context.launch_context import launch_context
 from outlast.core.gradients.numerics.rng import seed_all
 from outlast.errors import ConfigError
+from outlast.frameworks.rejection import reject_undividable
 from outlast.frameworks.starting_point import run_dir_in
 from outlast.lightning.data.combined_source import MODES, PASS_STRIDE, CombinedSource
 from outlast.lightning.hooks import inherits
@@ -152,11 +153,13 @@ def _check_sharded(loader: Any, devices: int) -> None:
     """Raise a `ConfigError` unless each device's share of a loader can be read by changing its sampler's `rank`."""
     remedy = "or set devices=1 and use more groups with --data-parallel"
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        raise ConfigError(f"a training loader is streamed to {devices} devices: expected a map-style dataset, {remedy}")
+        reject_undividable(
+            f"a training loader is streamed to {devices} devices: expected a map-style dataset, {remedy}"
+        )
     sampler = _sampler(loader)
     shards = [*filter(_is_shard, _with_inner(sampler))]
     if [shard.num_replicas for shard in shards] != [devices]:
-        raise ConfigError(
+        reject_undividable(
             f"a training loader has no DistributedSampler for {devices} devices: return a DataLoader and set "
             f"use_distributed_sampler=True, {remedy}"
         )
@@ -268,7 +271,7 @@ class _DeviceSources:
 
     def __init__(self, sources: Sequence[BatchSource], strategy: Any) -> None:
         if not all(source.is_indexed for source in sources):
-            raise ConfigError(
+            reject_undividable(
                 f"a training loader can only be read in order, but the trainer has {len(sources)} devices: expected a "
                 "sampler with an exact length; or set devices=1 and use more groups with --data-parallel"
             )

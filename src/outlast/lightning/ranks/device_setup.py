@@ -12,6 +12,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from outlast.config.context.launch_context import launch_context
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.frameworks.mixins import mix_in
+from outlast.frameworks.rejection import reject_undividable
 from outlast.lightning.hooks import inherits
 from outlast.lightning.ranks.device_strategy import DeviceStrategy, disable_metric_sync
 from outlast.utils.messages.log import logger
@@ -114,7 +115,7 @@ def use_group_ranks(trainer: Any) -> None:
     is_ddp = _is_ddp(strategy)
     devices = trainer.world_size
     if not is_ddp and (devices > 1 or inherits(strategy, ["ParallelStrategy"])):
-        raise ConfigError(f'the strategy {type(strategy).__name__} isn\'t supported: expected "ddp" or "auto"')
+        reject_undividable(f'the strategy {type(strategy).__name__} isn\'t supported: expected "ddp" or "auto"')
     _adapt_strategy(strategy)
     if rank_env.size > 1:
         disable_metric_sync()
@@ -154,7 +155,7 @@ def _adapt_strategy(strategy: Any) -> None:
         if launch_context.is_launched or rank_env.size > 1:
             _check_ranks(strategy.num_nodes * strategy.num_processes, rank_env.size)
         if strategy._ddp_comm_hook is not None:
-            raise ConfigError("DDPStrategy has a ddp_comm_hook, but outlast reduces the gradients itself: remove it")
+            reject_undividable("DDPStrategy has a ddp_comm_hook, but outlast reduces the gradients itself: remove it")
         mix_in(strategy, DeviceStrategy)
         strategy.device = _own_device(strategy.parallel_devices, rank_env)
         strategy.rank_env = rank_env

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from outlast.core.parallel import Ranks
 from outlast.errors import ConfigError, UserError, exit_on_user_error
 from outlast.frameworks.mixins import mix_in
+from outlast.frameworks.rejection import reject_undividable
 from outlast.lightning.data.loader_sources import unsharded
 from outlast.lightning.internals import Mixin
 from outlast.lightning.logs.leader import StrategyMixin
@@ -134,7 +135,7 @@ class DeviceStrategy(ABC, Mixin):
             )
         layers = nn.modules.batchnorm._BatchNorm if self._layer_sync else nn.SyncBatchNorm
         if not self.allows_collectives and any(isinstance(m, layers) for m in module.modules()):
-            raise ConfigError(
+            reject_undividable(
                 f"synchronized BatchNorm on {self.num_devices} devices: expected batches that can be computed one "
                 "at a time; set sync_batchnorm=False and use BatchNorm, which normalizes each device's batch"
             )

@@ -16,6 +16,7 @@ from outlast.programs.state.deepspeed_state import is_deepspeed_optimizer
 from outlast.programs.state.optimizer_state import optimizers_in
 from outlast.programs.state.tracking.objects import Kind, Scope, attributes
 from outlast.programs.state.tracking.program import reachable_entries
+from outlast.programs.state.tracking.snapshot import Entry
 from outlast.programs.state.tracking.trainer_objects import describe_trainer_objects
 
 
@@ -38,9 +39,10 @@ def find_objects(packages: Collection[str]) -> tuple[nn.Module, list[Any], dict[
     scope = SearchScope(packages=packages)
     describe_trainer_objects(scope)
     entries = reachable_entries(scope)
+    ids = {id(entry.value) for entry in entries}
 
     def instances(kind: type) -> dict[str, Any]:
-        return {entry.name: entry.value for entry in entries if issubclass(type(entry.value), kind)}
+        return {_name_of(entry, ids): entry.value for entry in entries if issubclass(type(entry.value), kind)}
 
     # A wrapper's own state is left to the tracker, because its `state_dict()` may omit that or need other ranks.
     optimizers = [each for each in instances(Optimizer).values() if not _wraps_optimizer(each)]
@@ -50,6 +52,15 @@ def find_objects(packages: Collection[str]) -> tuple[nn.Module, list[Any], dict[
     tensors = {name: t for name, t in instances(Tensor).items() if id(t) not in in_model}
     leaves = {name: t for name, t in tensors.items() if t.requires_grad and t.is_leaf}
     return model, others, leaves
+
+
+def _name_of(entry: Entry, ids: Collection[int]) -> str:
+    """Return an object's name. A key that is one of some objects' `id()` differs by process, so its index is used."""
+    name = entry.name
+    for owner in entry.owners:
+        if type(owner.key) is int and owner.key in ids and owner.parent:
+            name = name.replace(str(owner.key), f"#{[*owner.parent.contents].index(owner.key)}")
+    return name
 
 
 def _wraps_optimizer(optimizer: Optimizer) -> bool:

@@ -19,6 +19,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan, ProbeSite
 from outlast.config.context.remedies import OWN_RESUME_REMEDY
 from outlast.core.parallel import first_line
+from outlast.core.run_dir.checkpoint_files import checkpoint_steps
 from outlast.errors import UserError
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, UnresumableTime, reject
@@ -32,6 +33,7 @@ from outlast.programs.records.loop_files import write_loop_plan
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice
+from outlast.utils.processes.rank_env import RankEnv
 from outlast.utils.processes.signals import shield_loader_workers
 
 if TYPE_CHECKING:
@@ -97,7 +99,7 @@ class OwnLoops:
             self._probes.before_training()
             return
         if self._plan.hides_rank:  # a passing failure must not change what it computes
-            self._start_again(LoopPlan(needs_rank=True))
+            self._start_anew(LoopPlan(needs_rank=True))
         self._is_managed = True
 
     def report_evaluation(self, evaluation: "Evaluation") -> None:
@@ -105,17 +107,26 @@ class OwnLoops:
         if self._runtime and self._runtime.training:
             self._runtime.training.report_evaluation(evaluation)
 
+    def on_undividable(self) -> None:
+        """Start again to resume a trainer as an unchanged loop, if the launch's only group has all of DDP's ranks."""
+        has_all_ranks = (launch_context.ddp_ranks or 1) == RankEnv.from_env().size
+        is_alone = launch_context.is_only_group and has_all_ranks and not self._plan.obstacle
+        # The new start forgets the run's checkpoints, so it must have none that are worth keeping.
+        is_new = launch_context.training == 1 and not (self._plan.nests or checkpoint_steps(self._run_dir))
+        if is_alone and is_new and os.getpid() == self._pid and not imports_outlast():
+            self._start_again(replace(self._plan, includes_trainers=True))
+
     def _on_early_failure(self, error: Exception) -> None:
         """Start again as plain `python` would, if torchrun's variables may have caused an error, or undo that."""
         if self._is_managed or self._plan.needs_rank or isinstance(error, UserError):
             return
         if self._plan.hides_rank:
             if names_torchrun_variable(error):
-                self._start_again(LoopPlan(needs_rank=True))
+                self._start_anew(LoopPlan(needs_rank=True))
         elif self._lookups.may_be_misled and not imports_outlast():
             message = f"outlast: the script has looked for torchrun's variables, and has failed: {first_line(error)}"
             logger.info(StartupNotice("found_loops", message))
-            self._start_again(LoopPlan(hides_rank=True))
+            self._start_anew(LoopPlan(hides_rank=True))
 
     def _reject_captured_step(self, *_: object) -> None:
         """Reject a step in a CUDA graph. A replay calls no hook, and changes tensors without counting versions."""
@@ -131,7 +142,8 @@ class OwnLoops:
         return not (self._is_managed or launch_context.is_probing or _is_training())
 
     def _on_update(self, update: Update) -> None:
-        if os.getpid() != self._pid or (not self._is_forced and _is_in_trainer()):
+        includes_trainers = self._is_forced or self._plan.includes_trainers
+        if os.getpid() != self._pid or (not includes_trainers and _is_in_trainer()):
             return
         if not update.loops:
             self._on_unresumable_update(
@@ -183,6 +195,10 @@ class OwnLoops:
 
     def _add_probes(self, probes: Sequence[ProbeSite]) -> NoReturn:
         self._start_again(replace(self._plan, probes=(*self._plan.probes, *probes)))
+
+    def _start_anew(self, plan: LoopPlan) -> NoReturn:
+        """Start again with a plan that has no loops, but treats trainers as the present one does."""
+        self._start_again(replace(plan, includes_trainers=self._plan.includes_trainers))
 
     def _start_again(self, plan: LoopPlan) -> NoReturn:
         """Give the launcher another plan, and wait until it kills this process."""

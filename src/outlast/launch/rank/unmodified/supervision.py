@@ -105,8 +105,10 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
         own_loops.install(before_training=output_dirs.share_created)
         launch_context.link_output_dir = output_dirs.link_to_first
     lone = None
-    if plan.loops and output_dirs and options.find_loops:
+    if plan.loops and output_dirs and (options.find_loops or plan.loops.includes_trainers):
         lone = LoneTrainers(output_dirs.share, own_loops.report_evaluation)
+    elif plan.loops and output_dirs:
+        launch_context.on_undividable = own_loops.on_undividable
     TrainerHooks(config, arguments, announces, before_training, own_loops.on_other_training, lone).install()
     if launch_context.config.fault_tolerance.enable:  # not in a replay
         supervise_training(lambda: imports_outlast() or has_started(run_dir), own_loops.on_other_training)

@@ -147,6 +147,8 @@ class TrainerHooks:
             logger.info(StartupNotice("survive_applied", f"outlast: making {label} fault-tolerant"))
         self.trainer = trainer
         launch_context.is_unmodified = True
+        if integration == _TITAN:
+            launch_context.on_undividable = lambda: None  # it always has the integration
         with exit_on_user_error():
             self._before_training(trainer)
         import_module(integration).survive(trainer, **arguments)

@@ -15,6 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from outlast.config.context.launch_context import launch_context
 from outlast.errors import UserError
 from outlast.programs.effects.buffers.scratch import ScratchMemory, is_swappable
 
@@ -59,6 +60,7 @@ class RunningStatistics:
             is_training = layer.training and layer.track_running_stats
             counter = layer.num_batches_tracked
             if isinstance(layer, nn.SyncBatchNorm) and layer.training and num_ranks > 1:
+                launch_context.on_undividable()
                 raise UserError(
                     f"SyncBatchNorm ran in training mode on {num_ranks} ranks: expected BatchNorm, because each rank's "
                     "batch is normalized on its own; remove convert_sync_batchnorm, or use one rank per group"

@@ -108,6 +108,7 @@ class Scope:
         inspected: The ids of libraries' objects that are inspected whatever they hold.
         opaque_types: Classes whose instances aren't inspected.
         filters: Class -> a function of an instance and an attribute's name that returns whether to inspect it.
+        blanks: Likewise, whether an attribute counts as None, because each process assigns it before it reads it.
         packages: The installed packages that count as the user's, because they run the loop.
         stateless_code: Those of them whose modules and classes have no state, and would take seconds to inspect.
         follows_code: Whether to inspect the user's classes, closures and Python modules.
@@ -124,6 +125,7 @@ class Scope:
     inspected: Collection[int] = ()
     opaque_types: tuple[type, ...] = ()
     filters: Mapping[Any, Callable[[Any, str], bool]] = dataclasses.field(default_factory=dict)
+    blanks: Mapping[Any, Callable[[Any, str], bool]] = dataclasses.field(default_factory=dict)
     packages: Collection[str] = ()
     stateless_code: Collection[str] = ()
     follows_code: bool = True
@@ -258,6 +260,9 @@ class Scope:
         for base, is_inspected in self.filters.items():
             if issubclass(cls, base):
                 found = {name: member for name, member in found.items() if is_inspected(value, name)}
+        for base, is_blank in self.blanks.items():
+            if issubclass(cls, base):
+                found = {name: None if is_blank(value, name) else member for name, member in found.items()}
         if self.follows_code and self.is_users(cls.__module__):
             found["__class__"] = cls
         return found

@@ -3,6 +3,8 @@
 Such a library counts as part of the script, so its state is found like any other. This only names what isn't state.
 """
 
+import functools
+import inspect
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -10,11 +12,11 @@ from typing import Any
 from outlast.programs.state.tracking.objects import MISSING, Scope
 from outlast.programs.state.tracking.snapshot import Change
 
+_LIBRARIES = ("transformers", "lightning", "pytorch_lightning")
 _LIGHTNING_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _OF_PROCESS = (
     "transformers.trainer_callback:ProgressCallback",
     "transformers.trainer_utils:TrainerMemoryTracker",
-    "transformers.utils.notebook:NotebookProgressCallback",
     "LIGHTNING.callbacks:ProgressBar",
     "LIGHTNING.profilers:Profiler",
     "LIGHTNING.trainer.connectors.signal_connector:_SignalConnector",
@@ -24,16 +26,13 @@ _OF_PROCESS = (
 
 def describe_trainer_objects(scope: Scope) -> None:
     """Keep a scope from inspecting what belongs to the process, and what each evaluation assigns before it reads it."""
-    scope.stateless_code = ("transformers", "lightning", "pytorch_lightning")
-    scope.opaque_types += tuple(cls for name in _OF_PROCESS for cls in _imported_classes(name))
-    filters = {
-        "transformers.trainer_callback:CallbackHandler": lambda _, name: name != "eval_dataloader",
-        "LIGHTNING.utilities.combined_loader:CombinedLoader": _is_loader_state,
+    scope.stateless_code = _LIBRARIES
+    blanks = {
+        **dict.fromkeys(_OF_PROCESS, lambda owner, name: name in _library_names(type(owner))),
+        "transformers.trainer_callback:CallbackHandler": lambda _, name: name == "eval_dataloader",
+        "LIGHTNING.utilities.combined_loader:CombinedLoader": _is_evaluation_iterator,
     }
-    scope.filters = {
-        **scope.filters,
-        **{cls: is_inspected for name, is_inspected in filters.items() for cls in _imported_classes(name)},
-    }
+    scope.blanks = {cls: is_blank for name, is_blank in blanks.items() for cls in _imported_classes(name)}
 
 
 def is_evaluation_setup(change: Change) -> bool:
@@ -48,9 +47,18 @@ def is_evaluation_setup(change: Change) -> bool:
     return change.key in owners and isinstance(change.entry.value, tuple(_imported_classes(owners[change.key])))
 
 
-def _is_loader_state(loader: Any, name: str) -> bool:
-    """Return whether to inspect an attribute of a `CombinedLoader`. Only an evaluation may have a sequential one."""
-    return name != "_iterator" or vars(loader).get("_mode") != "sequential"
+def _is_evaluation_iterator(loader: Any, name: str) -> bool:
+    """Return whether an attribute is the iterator of a sequential `CombinedLoader`, on which Lightning can't train."""
+    return name == "_iterator" and vars(loader).get("_mode") == "sequential"
+
+
+@functools.cache
+def _library_names(cls: type) -> set[str]:
+    """Return the names that the libraries' methods of a class use. What a user's subclass adds may be state."""
+    bases = (base for base in cls.__mro__ if base.__module__.partition(".")[0] in _LIBRARIES)
+    members = (member for base in bases for member in vars(base).values())
+    methods = (member.fset if isinstance(member, property) else member for member in members)
+    return {name for method in methods if inspect.isfunction(method) for name in method.__code__.co_names}
 
 
 def _imported_classes(name: str) -> Iterator[type]:
