@@ -17,15 +17,20 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 LIBRARY, *FEATURES = sys.argv[1:]
+IS_FIRST_RANK = os.environ.get("RANK", "0") == "0"
 
 
 def after_step(step: int) -> None:
+    if not IS_FIRST_RANK:
+        return
     for marker in Path(os.environ.get("FAULTS", "no-faults")).glob(f"{step}-*"):
         marker.unlink()
         os.kill(os.getpid(), signal.Signals[marker.name.partition("-")[2]])
 
 
 def finish(model: nn.Module, **logs: Any) -> None:
+    if not IS_FIRST_RANK:
+        return
     weights = repr([tensor.tolist() for tensor in model.state_dict().values()])
     Path("result.json").write_text(json.dumps({"weights": hashlib.sha256(weights.encode()).hexdigest(), **logs}))
 
@@ -50,12 +55,11 @@ def train_transformers() -> None:
         "eval_strategy": "steps",
         "eval_steps": 3,
         "save_steps": 3,
-        "save_total_limit": 2,
+        "save_total_limit": None if "all_checkpoints" in FEATURES else 2,
         "load_best_model_at_end": True,
         "report_to": [each for each in FEATURES if each in ("tensorboard", "wandb")],
         "dataloader_num_workers": 2 * ("workers" in FEATURES),
         "dataloader_persistent_workers": "workers" in FEATURES,
-        "auto_find_batch_size": "find_batch_size" in FEATURES,
         "use_cpu": not torch.cuda.is_available(),
         "bf16": False,
     }
@@ -65,14 +69,16 @@ def train_transformers() -> None:
     if LIBRARY == "trl":
         import datasets
         import peft
+        import tokenizers
         import trl
-        from catalog.hf_training import number_tokenizer
 
         data = datasets.Dataset.from_list(rows)
+        words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(i): i for i in range(16)}, "0"))
+        tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="1")
         lora = peft.LoraConfig(r=2, lora_dropout=0.1, fan_in_fan_out=True)
         arguments = trl.SFTConfig(**arguments)
         trainer = trl.SFTTrainer(
-            model, arguments, None, data, data.take(4), number_tokenizer(), callbacks=callbacks, peft_config=lora
+            model, arguments, None, data, data.take(4), tokenizer, callbacks=callbacks, peft_config=lora
         )
     else:
         arguments = transformers.TrainingArguments(**arguments)

@@ -60,6 +60,24 @@ def save_model(directory: Path) -> Path:
     return path
 
 
+def test_an_unchanged_trainer_has_the_plain_bits_after_a_stop(gpu: Runner, tmp_path: Path) -> None:
+    gpu.close()
+    model = save_model(tmp_path)
+
+    def python(directory: str, *words: str | Path, **env: str) -> Result:
+        env |= {"USE_HUB_KERNELS": "NO", "HF_HUB_OFFLINE": "1"}
+        return gpu.python(*words, model, env=env, preload=["trl.trainer.sft_trainer"], cwd=tmp_path / directory)
+
+    launch = ("-P", "-m", "outlast.cli", "launch", SCRIPT, "--find-loops=true", "--run-dir=run", "--page=off", "--")
+    results = [python("plain", SCRIPT), python("faults", *launch, STOP_AT="3"), python("faults", *launch)]
+    output = "".join(result.output for result in results)
+    assert [result.code for result in results] == [EXIT_OK, EXIT_STOPPED, EXIT_OK] and "] warning:" not in output, (
+        output
+    )
+    plain, faults = (load_file(tmp_path / name / "adapter/adapter_model.safetensors") for name in ("plain", "faults"))
+    torch.testing.assert_close(faults, plain, rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("groups", [2, *in_full(1)])
 def test_a_kill_and_a_stop_change_no_bit(groups: int, gpu: Runner, tmp_path: Path) -> None:
     gpu.close()  # the server has imported tests that import outlast, and then no script counts as unmodified

@@ -19,6 +19,12 @@ def test_entries_survive_a_restart_and_one_heals(kind: str, tmp_path: Path, reco
         record_property("summary", f"not tested, as they fail without outlast ({len(untested)}): {' '.join(untested)}")
 
 
+@pytest.mark.timeout(SWEEP_TIMEOUT_S)
+def test_entries_that_are_resumed_unchanged_have_their_plain_bits(tmp_path: Path) -> None:
+    entries = ("callback/LearningRateFinder", "callback/ModelPruning", "trainer/DPOTrainer")
+    assert sweep(tmp_path, "--alone", *entries).count(": survives") == len(entries)
+
+
 def test_the_exceptions_are_named_in_their_first_steps(tmp_path: Path) -> None:
     output = sweep(tmp_path, *EXCEPTIONS)
     assert output.count(": warned: ") + output.count(": rejected: ") == len(EXCEPTIONS), output

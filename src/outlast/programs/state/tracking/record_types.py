@@ -60,6 +60,7 @@ DECODERS: dict[str, Callable[..., Any]] = {}
 """The decoder of each tag."""
 _CSV_WRITER = type(csv.writer(io.StringIO()))
 _CSV_OPTIONS = ("delimiter", "doublequote", "escapechar", "lineterminator", "quotechar", "quoting", "skipinitialspace")
+_REDUCTIONS = {each.__name__: each for each in (torch.mean, torch.sum, torch.min, torch.max)}
 _BIT_GENERATORS = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
 
 
@@ -475,6 +476,21 @@ def encode_code(writer: Writer, value: Any) -> list[Any]:
     return _encode_function(writer, value)
 
 
+def is_reduction(value: Any) -> bool:
+    """Return whether a value is one of the native functions with which a metric reduces its tensors."""
+    return any(value is each for each in _REDUCTIONS.values())
+
+
+def encode_reduction(function: Any) -> list[Any]:
+    """Encode a value for which `is_reduction` holds."""
+    return ["reduction", function.__name__]
+
+
+@_decodes("reduction")
+def _decode_reduction(_: Reader, __: Place, name: str) -> Any:
+    return _REDUCTIONS[name]
+
+
 def _find_named_class(definitions: Definitions, name: str) -> type:
     def may_name(cls: type) -> bool:
         is_element_type = cls.__module__ == "numpy" and issubclass(cls, np.generic)
@@ -506,7 +522,7 @@ def _encode_function(writer: Writer, function: FunctionType) -> list[Any]:
     module = function.__globals__.get("__name__", "")
     if attributes(sys.modules.get(module)) is not function.__globals__:
         raise UnsupportedValue
-    is_in_library = not writer.snapshot.scope.is_users(module)
+    is_in_library = not writer.snapshot.scope.may_have_state(module)
     if is_in_library and _find_library_function(writer.definitions, module, function.__qualname__) is function:
         return ["function name", module, function.__qualname__]
     reference = module, code.co_qualname, hash_code(code)
@@ -574,6 +590,8 @@ def _find_library_function(definitions: Definitions, module: str, name: str) -> 
     found: Any = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, "__dict__", {}).get(part)
+    if type(found) is staticmethod:
+        found = found.__func__
     is_allowed = type(found) is FunctionType and definitions.may_name(found.__globals__.get("__name__"))
     return found if is_allowed else MISSING
 

@@ -390,6 +390,8 @@ class RecordWriter(_References, Encoder):
             return record_types.encode_csv_writer(self, value)
         if cls is TemporaryDirectory:
             return record_types.encode_temporary_directory(value)
+        if record_types.is_reduction(value):
+            return record_types.encode_reduction(value)
         if value is self._cell:
             return ["cell"]
         if cls in (FunctionType, MethodType, partial) or issubclass(cls, type):

@@ -30,6 +30,7 @@ def describe_trainer_objects(scope: Scope) -> None:
     blanks = {
         **dict.fromkeys(_OF_PROCESS, lambda owner, name: name in _library_names(type(owner))),
         "transformers.trainer_callback:CallbackHandler": lambda _, name: name == "eval_dataloader",
+        "LIGHTNING.loops.evaluation_loop:_EvaluationLoop": lambda _, name: name == "_data_fetcher",
         "LIGHTNING.utilities.combined_loader:CombinedLoader": _is_evaluation_iterator,
     }
     scope.blanks = {cls: is_blank for name, is_blank in blanks.items() for cls in _imported_classes(name)}
@@ -42,7 +43,6 @@ def is_evaluation_setup(change: Change) -> bool:
     owners = {
         "_eval_dataloaders": "transformers.trainer:Trainer",
         "_combined_loader": "LIGHTNING.loops.evaluation_loop:_EvaluationLoop",
-        "_data_fetcher": "LIGHTNING.loops.evaluation_loop:_EvaluationLoop",
     }
     return change.key in owners and isinstance(change.entry.value, tuple(_imported_classes(owners[change.key])))
 

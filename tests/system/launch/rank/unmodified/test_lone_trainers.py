@@ -1,0 +1,77 @@
+"""A transformers or Lightning trainer that is resumed as an unchanged loop has the results of the plain script."""
+
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from forked import FRAMEWORKS, outlast
+from paths import PROGRAMS_DIR
+
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+
+SCRIPT = PROGRAMS_DIR / "lone_trainer.py"
+UNCHANGED = "--find-loops=true"
+FAULTS = ("8-SIGKILL", "13-SIGTERM")
+"""Both lead to a resume in the middle of an epoch, after an evaluation and a checkpoint of the trainer."""
+
+
+def train_plainly(directory: Path, words: Sequence[str], *runner: str, **env: str) -> dict:
+    """Return the result of the script without outlast."""
+    code, out = FRAMEWORKS.run(directory / "plain", [*runner, SCRIPT, *words], **env)
+    assert code == 0, out
+    return json.loads((directory / "plain/result.json").read_text())
+
+
+def launch(directory: Path, host: str, words: Sequence[str], *options: str, **env: str) -> tuple[int, str]:
+    """Launch the script in a subdirectory, and return the exit code and the output."""
+    (directory / host).mkdir(exist_ok=True)
+    checkpoints = (
+        "--checkpoint.interval=3",
+        "--checkpoint.async_mode=disabled",
+        f"--checkpoint.store={directory}/store",
+    )
+    command = ("launch", SCRIPT, "--page=off", "--run-dir=run", *checkpoints, *options, "--", *words)
+    done = outlast(*command, cwd=directory / host, server=FRAMEWORKS, FAULTS=str(directory / "faults"), **env)
+    return done.returncode, done.stdout + done.stderr
+
+
+def train_through_faults(
+    directory: Path, words: Sequence[str], *options: str, faults: Sequence[str] = FAULTS, **env: str
+) -> dict:
+    """Return the result after a kill, a stop, and a move to an empty directory with another path."""
+    (directory / "faults").mkdir()
+    for name in faults:
+        (directory / "faults" / name).touch()
+    code, first = launch(directory, "first", words, *options, **env)
+    assert code == EXIT_STOPPED and "resumed from step" in first and "warning:" not in first, first
+    (directory / "first").rename(directory / "lost")
+    code, second = launch(directory, "second", words, *options, **env)
+    assert code == EXIT_OK and "resumed from step" in second and "warning:" not in second, second
+    assert not os.listdir(directory / "faults")
+    return json.loads((directory / "second/result.json").read_text())
+
+
+def test_transformers_has_its_plain_results_and_stores_its_best_model(tmp_path: Path) -> None:
+    words = ["transformers"]
+    result = train_through_faults(tmp_path, words, UNCHANGED)
+    assert result == train_plainly(tmp_path, words)
+
+    stored = {str(file.relative_to(tmp_path / "store/outputs")) for file in tmp_path.glob("store/outputs/out/*/*")}
+    assert f"{result['best']}/model.safetensors" in stored and not any("optimizer" in name for name in stored)
+    assert len({Path(name).parent for name in stored}) <= 2, "only the best and the last model are stored"
+    status = json.loads(outlast("status", "store", "--json", cwd=tmp_path).stdout)
+    losses = [row["eval_loss"] for row in result["logs"] if "eval_loss" in row]
+    assert (status["evaluation"]["value"], status["best"]["value"]) == (losses[-1], min(losses))
+
+    code, out = launch(tmp_path, "pool", words, "--groups=2")
+    assert code == EXIT_REFUSED and "no pool can share its steps" in out and "--weights" in out, out
+
+
+def test_an_undividable_lightning_trainer_is_resumed_unchanged_only_on_one_group(tmp_path: Path) -> None:
+    words = ["lightning", "schedule", "unchecked"]
+    assert train_through_faults(tmp_path, words, "--data-parallel=1") == train_plainly(tmp_path, words)
+
+    (tmp_path / "pool").mkdir()
+    code, out = launch(tmp_path / "pool", "host", words, "--groups=2")
+    assert code == EXIT_REFUSED and "GradientAccumulationScheduler changes the number of microbatches" in out, out
