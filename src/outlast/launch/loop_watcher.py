@@ -21,6 +21,7 @@ from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.core.store.client.read_retries import read_if_usable
 from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.core.store.event_sync import stored_chunks
+from outlast.core.store.starting_checkpoint import LOCAL_DIR
 from outlast.core.store.store_ownership import CLAIM
 from outlast.errors import ConfigError
 from outlast.launch.command_line.options import LaunchOptions
@@ -214,10 +215,12 @@ def _forget_trainings(run_dir: Path, store: str, num_trainings: int) -> None:
             checkpoints = CheckpointStore(address)
             for step in checkpoints.steps():
                 checkpoints.remove(step)
-            for name in (CLAIM, *(name for name in stored_chunks(remote) if name.startswith("events/g"))):
+            events = (name for name in stored_chunks(remote) if name.startswith("events/g"))
+            for name in (CLAIM, f"{startup_files.DIRECTORY}/{startup_files.STARTING_POINT}", *events):
                 remote.remove(name)
 
-    for directory in (checkpoint_files.checkpoints_dir(run_dir), run_dir / "trainings", run_dir / "after_training"):
+    others = (run_dir / name for name in ("trainings", "after_training", LOCAL_DIR))
+    for directory in (checkpoint_files.checkpoints_dir(run_dir), *others):
         shutil.rmtree(directory, ignore_errors=True)
     checkpoint_files.unmark_done(run_dir)
     for file in event_files(run_dir, "g"):

@@ -29,9 +29,16 @@ class LoneTrainers:
     Args:
         before_training: Called with a trainer when it starts to train.
         report: Called with each evaluation that it makes.
+        is_in_probe: Returns whether the training that begins now is known to be a trial.
     """
 
-    def __init__(self, before_training: Callable[[Any], None], report: Callable[[Evaluation], None]) -> None:
+    def __init__(
+        self,
+        before_training: Callable[[Any], None],
+        report: Callable[[Evaluation], None],
+        is_in_probe: Callable[[], bool],
+    ) -> None:
+        self._is_in_probe = is_in_probe
         self._before_training = before_training
         self._report = report
         self._trainer: Any = None
@@ -40,10 +47,12 @@ class LoneTrainers:
 
     def train(self, method: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Call a trainer's `train` or `fit`."""
-        if trainer is self._trainer:  # a subclass has called its base
-            return method(trainer, *args, **kwargs)
         with exit_on_user_error():
-            self._before_training(trainer)
+            is_new = trainer is not self._trainer and not self._is_in_probe()  # a subclass may call its base
+            if is_new:
+                self._before_training(trainer)
+        if not is_new:
+            return method(trainer, *args, **kwargs)
         if hasattr(trainer, "fit_loop"):
             import_module("outlast.lightning.logs.local_logs").share_versions(trainer.loggers)
         with assigned(self, "_trainer", trainer):

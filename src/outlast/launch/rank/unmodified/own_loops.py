@@ -107,6 +107,10 @@ class OwnLoops:
         if self._runtime and self._runtime.training:
             self._runtime.training.report_evaluation(evaluation)
 
+    def is_in_probe(self) -> bool:
+        """Return whether the script is under a line that is known to make only trial steps."""
+        return bool(self._probes and self._probes.is_probe())
+
     def on_undividable(self) -> None:
         """Start again to resume a trainer as an unchanged loop, if the launch's only group has all of DDP's ranks."""
         has_all_ranks = (launch_context.ddp_ranks or 1) == RankEnv.from_env().size

@@ -106,7 +106,7 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
         launch_context.link_output_dir = output_dirs.link_to_first
     lone = None
     if plan.loops and output_dirs and (options.find_loops or plan.loops.includes_trainers):
-        lone = LoneTrainers(output_dirs.share, own_loops.report_evaluation)
+        lone = LoneTrainers(output_dirs.share, own_loops.report_evaluation, own_loops.is_in_probe)
     elif plan.loops and output_dirs:
         launch_context.on_undividable = own_loops.on_undividable
     TrainerHooks(config, arguments, announces, before_training, own_loops.on_other_training, lone).install()

@@ -13,7 +13,7 @@ The last kind is only *expected* to come back, so a resumed run doesn't finish u
 import gc
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 from outlast.programs.state.tracking.objects import MISSING, Kind, is_native_or_process
 from outlast.programs.state.tracking.ownership import summarize
@@ -92,8 +92,8 @@ class LostValues:
         self._slots = dict[str, _Slot]()
         self._late_modules = list[Snapshot]()
         self._out_of_sight = dict[str, str]()
-        self._is_at_top = False
-        """Whether an outer loop has begun a pass, and has run none of its code yet."""
+        self._next_moment: Literal["top", "entry"] | None = None
+        """Where the next moment is recorded, while the script is in code that a restarted process would repeat."""
 
     def add(self, name: str, problem: str) -> None:
         """Count a value as lost from now on, although no examination shows it."""
@@ -107,21 +107,24 @@ class LostValues:
 
     def before_repeated_code(self) -> None:
         """Note that an outer loop begins a pass. A restarted process repeats the code from here to the next loop."""
-        self._is_at_top = True
+        self._next_moment = "top"
         for slot, value in self._read(self._slots.values()):
             slot.update(value)
 
     def on_moment(self, changes: Sequence[Change], records: Sequence[Record]) -> None:
         """Follow the unstorable values among some changes. Repeated code may first replace one in a later pass."""
+        if not self._next_moment:
+            return
         for change, record in zip(changes, records, strict=True):
             if _needs_slot(change, record) and record.name not in self._slots:
                 slot = self._slots[record.name] = _Slot.of(change)
-                if self._is_at_top:
+                if self._next_moment == "top":
                     slot.update(change.value)
-        self._is_at_top = False
+        self._next_moment = "entry"
 
     def after_repeated_code(self, depth: int, is_first_pass: bool) -> None:
         """Note that the next loop is entered, which has a given depth."""
+        self._next_moment = None
         if is_first_pass:  # no examination has found the slots yet
             assigned = [change for change in self._program.changes() if change.action == "set"]
             for change, record in zip(assigned, self._program.write(assigned), strict=True):

@@ -149,7 +149,7 @@ class Scope:
 
     def is_imported_late(self, module: Any) -> bool:
         """Return whether training has imported a library's module, so that a restarted process may lack it."""
-        return module in sys.modules and module not in self.initial_modules and not self.is_users(module)
+        return module in sys.modules and module not in self.initial_modules and not self.may_have_state(module)
 
     def kind_of(self, value: Any) -> Kind:
         """Return how an object is tracked."""
