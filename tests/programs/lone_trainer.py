@@ -57,6 +57,8 @@ def train_transformers() -> None:
         "save_steps": 3,
         "save_total_limit": None if "all_checkpoints" in FEATURES else 2,
         "load_best_model_at_end": True,
+        "metric_for_best_model": "loss",
+        "greater_is_better": True,  # so that the best model is an early one, which a new host must download
         "report_to": [each for each in FEATURES if each in ("tensorboard", "wandb")],
         "dataloader_num_workers": 2 * ("workers" in FEATURES),
         "dataloader_persistent_workers": "workers" in FEATURES,

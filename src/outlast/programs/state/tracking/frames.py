@@ -96,7 +96,7 @@ class Frames:
         directories = tuple({f"{Path(file).absolute().parent}/" for file in files}) if names else ()
         found = {name: attributes(sys.modules.get(name)) for name in names if f"module {name}" not in self.globals}
         local = [name for name, each in found.items() if str(each.get("__file__")).startswith(directories)]
-        return {name: found[name] for name in local if self._scope.may_have_state(name)}
+        return {name: found[name] for name in local if self._scope.is_users_own(name)}
 
     def has_cell(self, function: Any, name: str) -> bool:
         """Return whether a function's free variable is a variable of one of the frames, and so is tracked there."""

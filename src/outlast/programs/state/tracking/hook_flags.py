@@ -59,7 +59,7 @@ class HookFlags:
         flags = [*filter(_is_flag, changes)]
         first_id = max(self._first_new_id, program.initial.next_hook_id)
         hooks = _find_hooks(program.initial, first_id) if flags else []
-        has_users_hook = any(program.scope.is_users(h.module) and h.id not in self._repeated_ids for h in hooks)
+        has_users_hook = any(program.scope.is_users_own(h.module) and h.id not in self._repeated_ids for h in hooks)
         uncertain = list[str]()
         for flag in flags:
             if _is_library_flag(flag, hooks, program.scope):
@@ -76,7 +76,7 @@ class HookFlags:
 def without_hook_flags(since: Snapshot, changes: Sequence[Change]) -> Sequence[Change]:
     """Return the changes that a step's batches have made since a snapshot, except for the flags of their new hooks."""
     hooks = _find_hooks(since, since.next_hook_id) if any(map(_is_flag, changes)) else []
-    has_users_hook = any(since.scope.is_users(hook.module) for hook in hooks)
+    has_users_hook = any(since.scope.is_users_own(hook.module) for hook in hooks)
     return [c for c in changes if not (_is_flag(c) and (has_users_hook or _is_library_flag(c, hooks, since.scope)))]
 
 
@@ -87,10 +87,12 @@ def _is_flag(change: Change) -> bool:
 
 def _is_library_flag(flag: Change, hooks: Sequence[Hook], scope: Scope) -> bool:
     """Return whether a flag is an attribute that a library uses in the Python module which defines one of the hooks."""
-    is_public_in_users_class = scope.is_users(type(flag.entry.value).__module__) and not str(flag.key).startswith("_")
+    is_public_in_users_class = scope.is_users_own(type(flag.entry.value).__module__) and not str(flag.key).startswith(
+        "_"
+    )
     if flag.entry.kind is not Kind.OBJECT or is_public_in_users_class:
         return False
-    return any(flag.key in _names_in_module(hook.module) for hook in hooks if not scope.is_users(hook.module))
+    return any(flag.key in _names_in_module(hook.module) for hook in hooks if not scope.is_users_own(hook.module))
 
 
 @functools.cache

@@ -110,7 +110,8 @@ class Scope:
         filters: Class -> a function of an instance and an attribute's name that returns whether to inspect it.
         blanks: Likewise, whether an attribute counts as None, because each process assigns it before it reads it.
         packages: The installed packages that count as the user's, because they run the loop.
-        stateless_code: Those of them whose modules and classes have no state, and would take seconds to inspect.
+        trainer_packages: Those of them that are a trainer's. Their objects are inspected, but not their modules and
+            classes, which hold only caches, and would take seconds.
         follows_code: Whether to inspect the user's classes, closures and Python modules.
         tracks_modes: Whether the `training` flags of registered modules count.
         tracks_loggers: Whether to inspect Fabric's loggers. With peers, only the leader would have their rows, so that
@@ -127,7 +128,7 @@ class Scope:
     filters: Mapping[Any, Callable[[Any, str], bool]] = dataclasses.field(default_factory=dict)
     blanks: Mapping[Any, Callable[[Any, str], bool]] = dataclasses.field(default_factory=dict)
     packages: Collection[str] = ()
-    stateless_code: Collection[str] = ()
+    trainer_packages: Collection[str] = ()
     follows_code: bool = True
     tracks_modes: bool = False
     tracks_loggers: bool = False
@@ -143,13 +144,13 @@ class Scope:
         """Return whether the Python module with this name is part of the user's program."""
         return type(module) is str and (module.partition(".")[0] in self.packages or is_user_module(module))
 
-    def may_have_state(self, module: Any) -> bool:
-        """Return whether the globals and the classes of the Python module with this name are inspected."""
-        return self.is_users(module) and module.partition(".")[0] not in self.stateless_code
+    def is_users_own(self, module: Any) -> bool:
+        """Return whether the Python module with this name is part of the user's program, and not of a trainer."""
+        return self.is_users(module) and module.partition(".")[0] not in self.trainer_packages
 
     def is_imported_late(self, module: Any) -> bool:
         """Return whether training has imported a library's module, so that a restarted process may lack it."""
-        return module in sys.modules and module not in self.initial_modules and not self.may_have_state(module)
+        return module in sys.modules and module not in self.initial_modules and not self.is_users_own(module)
 
     def kind_of(self, value: Any) -> Kind:
         """Return how an object is tracked."""
@@ -166,7 +167,7 @@ class Scope:
             return Kind.OBJECT if memory.nbytes <= MAX_C_DATA_BYTES else Kind.OPAQUE
         if issubclass(cls, _CODE):
             module = attributes(value).get("__name__") if issubclass(cls, types.ModuleType) else value.__module__
-            is_followed = self.is_users(module) if cls is types.FunctionType else self.may_have_state(module)
+            is_followed = self.is_users(module) if cls is types.FunctionType else self.is_users_own(module)
             return Kind.OBJECT if self.follows_code and is_followed else Kind.OPAQUE
         return self.kind_in_library(value) if self.is_in_library(value) else Kind.OBJECT
 
@@ -272,7 +273,7 @@ class Scope:
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
         cells.pop("__classdict__", None)  # through which annotations see their class, whose variables are inspected
         found: dict[str, Any] = {"__defaults__": function.__defaults__, **cells}
-        if self.may_have_state(function.__globals__.get("__name__")):
+        if self.is_users_own(function.__globals__.get("__name__")):
             found["__globals__"] = function.__globals__
         return found
 

@@ -522,7 +522,7 @@ def _encode_function(writer: Writer, function: FunctionType) -> list[Any]:
     module = function.__globals__.get("__name__", "")
     if attributes(sys.modules.get(module)) is not function.__globals__:
         raise UnsupportedValue
-    is_in_library = not writer.snapshot.scope.may_have_state(module)
+    is_in_library = not writer.snapshot.scope.is_users_own(module)
     if is_in_library and _find_library_function(writer.definitions, module, function.__qualname__) is function:
         return ["function name", module, function.__qualname__]
     reference = module, code.co_qualname, hash_code(code)
@@ -669,7 +669,7 @@ def has_state_methods(cls: type, scope: Scope) -> bool:
     Another library's methods may load a pickle.
     """
     modules = [getattr(getattr(cls, name, None), "__module__", None) for name in ("__getstate__", "__setstate__")]
-    return can_create(cls) and all(scope.is_users(module) or module == "torchmetrics.metric" for module in modules)
+    return can_create(cls) and all(scope.is_users_own(each) or each == "torchmetrics.metric" for each in modules)
 
 
 def encode_state(writer: Writer, value: Any, state: Any) -> list[Any]:

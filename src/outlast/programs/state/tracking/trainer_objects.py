@@ -26,7 +26,7 @@ _OF_PROCESS = (
 
 def describe_trainer_objects(scope: Scope) -> None:
     """Keep a scope from inspecting what belongs to the process, and what each evaluation assigns before it reads it."""
-    scope.stateless_code = _LIBRARIES
+    scope.trainer_packages = _LIBRARIES
     blanks = {
         **dict.fromkeys(_OF_PROCESS, lambda owner, name: name in _library_names(type(owner))),
         "transformers.trainer_callback:CallbackHandler": lambda _, name: name == "eval_dataloader",

@@ -8,6 +8,7 @@ from pathlib import Path
 from forked import FRAMEWORKS, outlast
 from paths import PROGRAMS_DIR
 
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 
 SCRIPT = PROGRAMS_DIR / "lone_trainer.py"
@@ -59,10 +60,10 @@ def test_transformers_has_its_plain_results_and_stores_its_best_model(tmp_path: 
 
     stored = {str(file.relative_to(tmp_path / "store/outputs")) for file in tmp_path.glob("store/outputs/out/*/*")}
     assert f"{result['best']}/model.safetensors" in stored and not any("optimizer" in name for name in stored)
-    assert len({Path(name).parent for name in stored}) <= 2, "only the best and the last model are stored"
-    status = json.loads(outlast("status", "store", "--json", cwd=tmp_path).stdout)
-    losses = [row["eval_loss"] for row in result["logs"] if "eval_loss" in row]
-    assert (status["evaluation"]["value"], status["best"]["value"]) == (losses[-1], min(losses))
+    assert {Path(name).parent.name for name in stored} == {"checkpoint-3", "checkpoint-20"}, "the best and the last"
+    events = [event for event in read_events(tmp_path / "store") if event["kind"] == "evaluation"]
+    losses = {row["step"]: row["eval_loss"] for row in result["logs"] if "eval_loss" in row}
+    assert {event["step"]: event["values"][event["monitor"]] for event in events} == losses
 
     code, out = launch(tmp_path, "pool", words, "--groups=2")
     assert code == EXIT_REFUSED and "no pool can share its steps" in out and "--weights" in out, out
