@@ -29,6 +29,7 @@ from outlast.launch.event_loop import EventLoop
 from outlast.launch.replicas.replica_pool import ReplicaPool
 from outlast.programs.records.loop_files import LOOPS, read_loop_plan
 from outlast.utils.files.atomic_fs import write_atomic
+from outlast.utils.messages.formatting import pluralize
 
 _PORT = "port its loop to outlast.run, as `outlast docs own-loop` shows"
 _TRAINER_PACKAGES = ("transformers", "lightning.pytorch", "pytorch_lightning")
@@ -99,12 +100,16 @@ def describe_obstacle(options: LaunchOptions) -> str:
 
 def options_for(plan: LoopPlan | None, options: LaunchOptions) -> LaunchOptions:
     """Return the options with the numbers of groups and ranks that a plan needs. Such a host is in no pool."""
-    if options.nodes > 1 or not ((plan and plan.nests) or options.script_options.own_resume):
+    is_unchanged = (plan and (plan.nests or plan.spawned_ranks)) or options.script_options.own_resume
+    if options.nodes > 1 or not is_unchanged:
         return options
     ranks = options.script_options.data_parallel or options.ranks
     explicit = {key for key, origin in options.origins.items() if origin.is_explicit}
     if "ranks_per_group" in explicit and "data_parallel" not in explicit:  # which is then only the run's earlier number
         ranks = options.ranks
+    if plan and plan.spawned_ranks:
+        ranks = plan.spawned_ranks
+        options = replace(options, script_options=replace(options.script_options, data_parallel=ranks))
     sizes = {
         "fault_tolerance.group_size": 1,
         "fault_tolerance.min_replica_size": 1,
@@ -179,6 +184,8 @@ class LoopWatcher:
             self._loop.log("groups couldn't share this trainer's steps, so starting again to resume it as it is")
             _forget_trainings(run_dir, store, self._loop.training)
             self._loop.forget_trainings()
+        elif self.plan and plan.spawned_ranks != self.plan.spawned_ranks:
+            self._loop.log(f"starting again with {pluralize(options.ranks, 'rank')} in place of the script's children")
         elif plan.needs_rank:
             self._loop.log("those variables weren't the cause, so starting the script again with them")
         elif not plan.nests:

@@ -10,7 +10,7 @@ from types import CodeType, FrameType
 _TOOL_IDS = (4, 3)
 """The ids that aren't reserved for debuggers, coverage, profilers or optimizers."""
 _events = sys.monitoring.events
-_SUPPORTED = (_events.PY_START, _events.PY_RESUME, _events.PY_YIELD, _events.PY_RETURN)
+_SUPPORTED = (_events.PY_START, _events.PY_RESUME, _events.PY_YIELD, _events.PY_RETURN, _events.LINE)
 
 Callbacks = Mapping[int, Callable[[FrameType], None]]
 """By event of `sys.monitoring`, a function that gets the frame. What it raises propagates to that frame."""

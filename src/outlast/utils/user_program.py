@@ -10,12 +10,12 @@ import shutil
 import sys
 import sysconfig
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import CodeType, ModuleType
+from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from outlast.errors import ConfigError
@@ -138,6 +138,16 @@ class Program:
             exec(compile_script(Path(self.target).read_bytes(), self.target), main)
 
 
+def call_as_program(function: Callable[..., object], *args: object) -> None:
+    """Call a function that counts as the whole program, as that of a spawned child does."""
+    function(*args)
+
+
+def is_program_start(frame: FrameType) -> bool:
+    """Return whether a frame has started the user's program, so that it and its callers aren't part of that."""
+    return frame.f_code is Program.run.__code__ or frame.f_code is call_as_program.__code__
+
+
 def compile_script(text: bytes, path: str) -> CodeType:
     """Compile a program's main file. `outlast.programs.loops` replaces this function."""
     return compile(text, path, "exec")
@@ -146,7 +156,7 @@ def compile_script(text: bytes, path: str) -> CodeType:
 def print_program_traceback(error: BaseException) -> None:
     """Print an exception as `python` would: without the frames through which outlast has started the program."""
     first = entry = error.__traceback__
-    while entry and entry.tb_frame.f_code is not Program.run.__code__:
+    while entry and not is_program_start(entry.tb_frame):
         entry = entry.tb_next
     in_program = entry.tb_next if entry else None
     traceback.print_exception(type(error), error, in_program or first)

@@ -67,6 +67,8 @@ class LoopPlan:
         callers: The loops of the nests that take their items from a generator in which the next loops are.
         probes: The lines under which those loops only make trial steps before the first training.
         includes_trainers: Whether the loops of a transformers or Lightning trainer count as the script's own.
+        spawned_ranks: The number of ranks that the script starts with `torch.multiprocessing.spawn`, or 0.
+        seeds_each_rank: Whether the ranks have different default seeds. In a run of 0.7.0, they have the same.
     """
 
     nests: tuple[Nest, ...] = ()
@@ -77,6 +79,8 @@ class LoopPlan:
     callers: tuple[LoopSite, ...] = ()
     probes: tuple[ProbeSite, ...] = ()
     includes_trainers: bool = False
+    spawned_ranks: int = 0
+    seeds_each_rank: bool = False
 
     def is_manual(self, nest: Nest) -> bool:
         """Return whether one of the nests updates its weights without `torch.optim`."""
@@ -90,4 +94,9 @@ class LoopPlan:
         callers = tuple(LoopSite(**site) for site in values.get("callers", ()))
         probes = tuple(ProbeSite(**site) for site in values.get("probes", ()))
         plan = cls(nests, values["obstacle"], values["hides_rank"], values["needs_rank"], manual, callers, probes)
-        return replace(plan, includes_trainers=values.get("includes_trainers", False))
+        return replace(
+            plan,
+            includes_trainers=values.get("includes_trainers", False),
+            spawned_ranks=values.get("spawned_ranks", 0),
+            seeds_each_rank=values.get("seeds_each_rank", False),
+        )

@@ -119,6 +119,11 @@ class RankPlan:
         """Whether the program may begin another training after its first."""
         return self.has_single_launcher and self.config.checkpoint.enable
 
+    @property
+    def spawned_ranks(self) -> int:
+        """The number of ranks that the script is known to start itself, or 0."""
+        return self.loops.spawned_ranks if self.loops else 0
+
     def disk_led_by(self, rank_env: RankEnv) -> int | None:
         """Return the `NodeDisk.node` of the disk whose first rank this is, or None. That of rank 0 is 0."""
         if not (rank_env.rank and self.disks):

@@ -26,6 +26,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.config.context.rank_plan import RankPlan
 from outlast.config.context.remedies import OWN_RESUME_REMEDY
 from outlast.config.settings import with_values
+from outlast.config.sources.script_options import MAX_SEED
 from outlast.core.parallel import first_line
 from outlast.core.parallel.determinism import nondeterminism_message
 from outlast.core.run_dir import checkpoint_files
@@ -71,6 +72,7 @@ _stores: list[object] = []
 
 def run_script(plan: RankPlan) -> int:
     """Run a plan's program as one rank of a replica group, and return the exit code. `SystemExit` propagates."""
+    plan = _with_seed_of_rank(plan)
     launch_context.adopt(plan)
     if plan.outputs or plan.files:
         watch_outputs()
@@ -93,6 +95,15 @@ def run_script(plan: RankPlan) -> int:
         if plan.placement and launch_context.has_finished and e.code == EXIT_STOPPED:
             return -signal.SIGTERM  # unless the whole launch is stopping, a restart completes the rest of the script
         raise
+
+
+def _with_seed_of_rank(plan: RankPlan) -> RankPlan:
+    """Give each rank of an unchanged script another default seed, since under torchrun they would draw their own."""
+    seed = plan.options.default_seed
+    if seed is None or not (plan.options.own_resume or (plan.loops and plan.loops.seeds_each_rank)):
+        return plan
+    seed = (seed + RankEnv.from_env().rank) % (MAX_SEED + 1)
+    return replace(plan, options=replace(plan.options, default_seed=seed))
 
 
 def run_program(plan: RankPlan, start: ScriptStart, prepare: Callable[[], AfterTraining]) -> int:
@@ -136,8 +147,18 @@ def _run_with_own_resume(plan: RankPlan, start: ScriptStart) -> int:
     prepare_own_resume(plan)
     begin_own_resume(plan.program.args)
     watch_early_variables()
-    plan.program.run()
+    _run_own_share(plan.program)
     return EXIT_OK
+
+
+def _run_own_share(program: Program) -> None:
+    """Run a program or, if it spawns its ranks, this rank's share of it."""
+    if launch_context.plan.spawned_ranks:
+        from outlast.launch.rank.spawned.ranks import run_spawning_program  # other programs load none of that
+
+        run_spawning_program(program)
+    else:
+        program.run()
 
 
 def _protect_files_of_peers() -> None:
@@ -170,7 +191,8 @@ def _set_up_process(plan: RankPlan, start: ScriptStart) -> None:
     has_own_collectives = bool(plan.options.own_resume or (plan.loops and plan.loops.nests))
     launch_context.adopt(replace(plan, config=configure_network(config, rank_env, has_own_collectives)))
     if UNDER_TORCHRUN not in os.environ:
-        host_resources.select_gpus(rank_env, config, plan.options.gpus_per_rank, start)
+        if plan.spawned_ranks <= 1:  # several choose their GPUs themselves, among those that their parent sees
+            host_resources.select_gpus(rank_env, config, plan.options.gpus_per_rank, start)
         _set_up_rendezvous(rank_env)
 
 
@@ -261,7 +283,7 @@ def run_with_threads(program: Program) -> None:
 
     early_exit = None
     try:
-        program.run()
+        _run_own_share(program)
     except SystemExit as e:
         if e.code:
             raise

@@ -17,7 +17,7 @@ from typing import Any
 from outlast.core.lifecycle.outcome import Ended
 from outlast.errors import UserError
 from outlast.utils.processes.signals import STOP_SIGNALS
-from outlast.utils.user_program import Program
+from outlast.utils.user_program import is_program_start
 
 _CHECKPOINTING_MODULES = ("outlast.programs.loops.training", "outlast.programs.loops.cursor")
 _RUNTIME_PACKAGES = ("outlast", "torch", "multiprocessing")
@@ -88,7 +88,7 @@ def _is_from_raise_statement(trace: TracebackType) -> bool:
 def _may_be_caught() -> bool:
     """Return whether a frame of the script is in a block that can catch. This spares a plain crash its checkpoint."""
     for frame, line in traceback.walk_stack(sys._getframe()):
-        if frame.f_code is Program.run.__code__:
+        if is_program_start(frame):
             break
         if not _module_of(frame).startswith("outlast.") and _is_in_catching_block(frame.f_code.co_filename, line):
             return True

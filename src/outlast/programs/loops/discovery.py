@@ -37,7 +37,7 @@ from outlast.programs.loops import source
 from outlast.programs.loops.backward_passes import BackwardPass, is_in_backward_pass, reporting_backward_passes
 from outlast.programs.loops.manual_updates import ManualUpdates
 from outlast.utils.patching import replaced
-from outlast.utils.user_program import Program
+from outlast.utils.user_program import is_program_start
 from outlast.utils.user_sources import is_user_module
 
 _NUM_OBSERVED_UPDATES = 3
@@ -208,7 +208,7 @@ def _stack() -> list[_Call]:
     """Return the calling thread's frames below the script's start, outermost first, except for torch's and ours."""
     calls = list[_Call]()
     frame = sys._getframe(1)
-    while frame and frame.f_code is not Program.run.__code__:
+    while frame and not is_program_start(frame):
         module = _module_of(frame)
         if module.partition(".")[0] not in ("torch", "outlast") or module.startswith("outlast.examples."):
             calls.append(_call_of(frame))

@@ -15,7 +15,7 @@ from types import CodeType
 from outlast.config.context.loop_plan import ProbeSite
 from outlast.errors import UserError
 from outlast.programs.state.fingerprint.hyperparameters import short_hash
-from outlast.utils.user_program import Program
+from outlast.utils.user_program import is_program_start
 
 MAX_PROBE_STEPS = 2
 """A probe may need a second step, in which the optimizer has its state."""
@@ -83,7 +83,7 @@ def _calls() -> list[tuple[CodeType, int]]:
     """Return the code and the line of each frame of the script, outermost first."""
     calls = list[tuple[CodeType, int]]()
     for frame, line in traceback.walk_stack(sys._getframe()):
-        if frame.f_code is Program.run.__code__:
+        if is_program_start(frame):
             break
         if not str(frame.f_globals.get("__name__")).startswith("outlast."):
             calls.append((frame.f_code, line))

@@ -2,11 +2,13 @@
 
 import ast
 import copy
+import os
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
+from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import RUNTIME, LoopSite
 from outlast.programs.loops.exit_tests import ExitTests
 
@@ -37,8 +39,12 @@ def loops_in(tree: ast.Module, module: str) -> dict[LoopSite, Loop]:
 def name_of_file(path: str) -> str:
     """Return what stands for the module of a file that is run without being imported, as by `runpy.run_path`.
 
-    Its `__name__` may be that of the launched script, and its directory may differ between hosts.
+    Its `__name__` may be that of the launched script, and its directory may differ between hosts. The script itself is
+    run like that in a spawned rank.
     """
+    program = launch_context.plan.program
+    if program and os.path.normpath(path) == os.path.normpath(program.target):
+        return "__main__"
     return f"<{Path(path).stem}>"
 
 

@@ -57,7 +57,8 @@ def rehearse_own_loops(request: RehearsalRequest, args: list[str], first: Events
     plain_flags = ["--own-resume", *(() if plan and plan.hides_rank else ranks)]
     batches_per_step = len(select(first, MARK, rank=0, step=1))
     epoch_batches = batches_per_step * (request.last_step // NUM_EPOCHS) if request.epoch_batches is None else 0
-    request = replace(request, has_own_loops=True, epoch_batches=epoch_batches)
+    spawned_ranks = plan.spawned_ranks if plan else 0
+    request = replace(request, has_own_loops=True, epoch_batches=epoch_batches, spawned_ranks=spawned_ranks)
     plain = run(request, plain_flags, f"training {request.last_step} steps without outlast")
     if request.epoch_batches and (plain.failure or _last_step(plain.events) < MIN_STEPS):
         request = replace(request, epoch_batches=0)

@@ -24,6 +24,7 @@ from torch.utils.data import BatchSampler
 
 from outlast.config import Settings
 from outlast.config.context.launch_context import launch_context
+from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.settings import with_values
 from outlast.config.sources.precedence import Origin
 from outlast.core.checkpoint.state_dict import fast_digest
@@ -56,6 +57,8 @@ def rehearse_own_loops(request: RehearsalRequest, values: dict[str, Any]) -> dic
     if plan.options.own_resume:
         order_event_files()  # which lets the last step flush them
         _select_kernels_when_training(plan.config)
+        if request.spawned_ranks:  # the script's real children would leave no marks
+            plan = replace(plan, loops=LoopPlan(spawned_ranks=request.spawned_ranks))
     settings = {"checkpoint.interval": max(1, request.last_step // 4), "checkpoint.async_mode": "disabled"}
     origins = {**plan.origins, **dict.fromkeys(settings, Origin.FLAG)}
     return replace(plan, config=with_values(plan.config, settings), origins=origins).to_dict()

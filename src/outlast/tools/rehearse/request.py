@@ -37,6 +37,7 @@ class RehearsalRequest:
         recorded_ranks: The number of DDP ranks on which the original is to be compared.
         has_own_loops: Whether the script is known to have its own loops. A launch that finds out ends after a step.
         is_slow: Whether such a script's steps are delayed.
+        spawned_ranks: The number of ranks that such a script starts itself, or 0.
     """
 
     scratch: str
@@ -50,6 +51,7 @@ class RehearsalRequest:
     recorded_ranks: int = 1
     has_own_loops: bool = False
     is_slow: bool = False
+    spawned_ranks: int = 0
 
     def record_file(self, step: int) -> Path:
         """Return the file with the record of an optimizer step."""

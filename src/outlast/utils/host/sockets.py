@@ -100,6 +100,13 @@ def is_local_host(host: str) -> bool | None:
     return False
 
 
+def is_same_user(peer: socket.socket) -> bool:
+    """Return whether this process's user runs the other end of a Unix socket."""
+    credentials = struct.Struct("3I")
+    _, user, _ = credentials.unpack(peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, credentials.size))
+    return user == os.geteuid()
+
+
 def accepts_connections(address: tuple[str, int], timeout_s: float) -> bool:
     """Return whether a TCP connection to an address succeeds within the timeout."""
     with contextlib.suppress(OSError), socket.create_connection(address, timeout_s):

@@ -21,6 +21,7 @@ from outlast.config.context.remedies import OWN_RESUME_REMEDY
 from outlast.core.parallel import first_line
 from outlast.core.run_dir.checkpoint_files import checkpoint_steps
 from outlast.errors import UserError
+from outlast.launch.rank.spawned.discovery import SpawnWatcher, intercepting_spawn
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, UnresumableTime, reject
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
@@ -31,6 +32,7 @@ from outlast.programs.loops.discovery import FoundLoop, LoopFinder, Update
 from outlast.programs.loops.instrumentation import instrumenting
 from outlast.programs.records.loop_files import write_loop_plan
 from outlast.utils.files.own_writes import own_writes
+from outlast.utils.messages.formatting import pluralize
 from outlast.utils.messages.log import logger
 from outlast.utils.messages.startup_notices import StartupNotice
 from outlast.utils.processes.rank_env import RankEnv
@@ -69,11 +71,13 @@ class OwnLoops:
         """Holds what stays replaced for the life of the process."""
         self._num_steps = 0
         self._unresumable_time = UnresumableTime()
+        self.spawn_watcher = SpawnWatcher(plan.spawned_ranks, self._on_spawned_ranks)
 
     def install(self, before_training: Callable[[], None]) -> None:
         """Install the hooks, before the script runs. `before_training` is called when it enters known loops."""
         register_optimizer_step_pre_hook(self._reject_captured_step)
         self._patches.enter_context(self._finder.installed())
+        self._patches.enter_context(intercepting_spawn(self.spawn_watcher.on_call))
         if self._plan.nests:
             from outlast.programs.data.positions.loader_positions import LoaderPositions
             from outlast.programs.loops.probes import Probes
@@ -86,7 +90,7 @@ class OwnLoops:
             self._runtime = runtime
             loaders.is_suspended = lambda: _is_training() and not runtime.training
             self._patches.enter_context(instrumenting(self._plan.nests, runtime, reject))
-        elif not self._plan.obstacle:
+        elif not (self._plan.obstacle or self._plan.spawned_ranks):
             self._patches.enter_context(self._lookups.installed())
             launch_context.on_early_failure = self._on_early_failure
 
@@ -131,6 +135,14 @@ class OwnLoops:
             message = f"outlast: the script has looked for torchrun's variables, and has failed: {first_line(error)}"
             logger.info(StartupNotice("found_loops", message))
             self._start_anew(LoopPlan(hides_rank=True))
+
+    def _on_spawned_ranks(self, count: int) -> None:
+        """Start again with launched ranks in place of the script's children, if this launch can choose their number."""
+        is_on_one_host = launch_context.plan.has_single_launcher and not self._plan.obstacle
+        if not is_on_one_host or launch_context.has_begun or (imports_outlast() and not self._is_forced):
+            return
+        logger.info(StartupNotice("found_loops", f"outlast: the script spawns {pluralize(count, 'rank')}"))
+        self._start_again(replace(self._plan, spawned_ranks=count, hides_rank=False, seeds_each_rank=True))
 
     def _reject_captured_step(self, *_: object) -> None:
         """Reject a step in a CUDA graph. A replay calls no hook, and changes tensors without counting versions."""
@@ -195,7 +207,8 @@ class OwnLoops:
         inside_out = " in ".join(map(str, reversed(update.loops)))
         logger.info(StartupNotice("found_loops", f"outlast: the script trains in {inside_out}"))
         hides_rank = self._plan.hides_rank or (self._lookups.are_unneeded and not self._plan.needs_rank)
-        self._start_again(replace(update.added_to(self._plan), hides_rank=hides_rank))
+        seeds_each_rank = self._plan.seeds_each_rank or not self._plan.nests
+        self._start_again(replace(update.added_to(self._plan), hides_rank=hides_rank, seeds_each_rank=seeds_each_rank))
 
     def _add_probes(self, probes: Sequence[ProbeSite]) -> NoReturn:
         self._start_again(replace(self._plan, probes=(*self._plan.probes, *probes)))

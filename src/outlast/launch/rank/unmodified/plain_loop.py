@@ -7,7 +7,6 @@ import functools
 import os
 import shlex
 import socket
-import struct
 import sys
 import threading
 import time
@@ -15,7 +14,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal, NoReturn, Protocol
 
 from outlast.config.context.remedies import OWN_RESUME_REMEDY
 from outlast.errors import EXIT_REFUSED, report_exit
@@ -51,9 +50,21 @@ _rank_pid = 0
 """The rank's process id, in the rank and its forks."""
 _on_run_in_rank: Callable[[], None] = lambda: None  # noqa: E731
 
-Evidence = Literal["step", "child", "long", "framework", "run", "hang"]
+Evidence = Literal["step", "child", "long", "framework", "run", "rendezvous", "hang"]
 """What a process has observed: an optimizer step of the rank or of a child, a child's long training, a step of a
-framework, `outlast.run`, or a futile rendezvous."""
+framework, `outlast.run`, a child's rendezvous, or a futile one."""
+
+
+class ChildListener(Protocol):
+    """Hears of a child's work before the rank judges it. Its methods may not return."""
+
+    def on_rendezvous(self) -> None:
+        """Note that a child creates a process group."""
+        ...
+
+    def on_step(self) -> None:
+        """Note that a child makes an optimizer step."""
+        ...
 
 
 class UnresumableTime:
@@ -76,12 +87,13 @@ class UnresumableTime:
 _time_in_child = UnresumableTime()
 
 
-def supervise_training(may_warm_up: Callable[[], bool], on_run: Callable[[], None] = lambda: None) -> None:
+def supervise_training(may_warm_up: Callable[[], bool], on_run: Callable[[], None], children: ChildListener) -> None:
     """Watch this rank and its descendants.
 
     Args:
         may_warm_up: Returns whether a run may follow a framework's step.
         on_run: Called when the rank itself calls `outlast.run`.
+        children: Is told what the descendants do.
     """
     global _rank_pid, _on_run_in_rank
     _on_run_in_rank = on_run
@@ -92,7 +104,7 @@ def supervise_training(may_warm_up: Callable[[], bool], on_run: Callable[[], Non
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(f"\0{os.environ[RANK_SOCKET]}")
     listener.listen()
-    threading.Thread(target=_serve, args=(listener, may_warm_up), name="plain loops", daemon=True).start()
+    threading.Thread(target=_serve, args=(listener, may_warm_up, children), name="plain loops", daemon=True).start()
     watch_training()
 
 
@@ -103,13 +115,21 @@ def watch_training() -> None:
     when_imported(_CONTEXT_MODULE, lambda module: setattr(module.launch_context, "before_run", _on_run))
 
 
-def _serve(listener: socket.socket, may_warm_up: Callable[[], bool]) -> None:
+def _serve(listener: socket.socket, may_warm_up: Callable[[], bool], children: ChildListener) -> None:
+    from outlast.utils.host.sockets import is_same_user  # a child needs none of that module
+
     while True:
         with listener.accept()[0] as peer, suppress(OSError):
-            if struct.unpack("3I", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1] != os.geteuid():
+            if not is_same_user(peer):
                 continue
             peer.settimeout(_TIMEOUT_S)
             evidence, _, message = os.fsdecode(peer.recv(1 << 16)).partition(" ")
+            if evidence == "rendezvous":
+                children.on_rendezvous()
+                peer.send(b".")
+                continue
+            if evidence in ("child", "long", "framework"):
+                children.on_step()
             is_training = evidence == "run" or (evidence == "framework" and not may_warm_up())
             context = sys.modules[_CONTEXT_MODULE].launch_context
             is_training |= evidence == "long" and context.plan.loops is not None and not may_warm_up()
@@ -179,6 +199,7 @@ def _report_child(evidence: Evidence) -> None:
 
 def _watch_rendezvous(module: Any) -> None:
     create_store = module._create_c10d_store
+    join = module._rendezvous_helper
 
     def create_known_store(hostname: str, port: int, *args: Any, **kwargs: Any) -> Any:
         # As under torchrun, all ranks are clients of an existing store, so nothing would listen on another port.
@@ -186,21 +207,27 @@ def _watch_rendezvous(module: Any) -> None:
         if is_launchers and not os.environ.get(STORE, "").endswith(f":{port}"):
             _report(
                 "hang",
-                f"the program sets up its own ranks on port {port}, as with torch.multiprocessing.spawn: expected "
-                "those of --ranks-per-group; call the training function directly, with the RANK, WORLD_SIZE and "
-                "MASTER_PORT that are in the environment",
+                f"the program sets up its own ranks on port {port}: expected those of --ranks-per-group; call the "
+                "training function directly, with the RANK, WORLD_SIZE and MASTER_PORT that are in the environment, or "
+                "through torch.multiprocessing.spawn with join=True",
             )
         return create_store(hostname, port, *args, **kwargs)
 
+    def report_and_join(*args: Any, **kwargs: Any) -> Any:
+        if os.getpid() != _rank_pid:
+            _report("rendezvous", "")
+        return join(*args, **kwargs)
+
     module._create_c10d_store = create_known_store
+    module._rendezvous_helper = report_and_join
 
 
 @functools.cache
 def _report(evidence: Evidence, message: str) -> None:
     """Report to the rank once, and return unless it rejects the program with the message."""
     name = os.environ.get(RANK_SOCKET, "")
-    if not _rank_pid and name.startswith(f"{os.getpid()}.") and evidence != "child":  # `exec` has replaced the rank
-        reject(message)
+    if not _rank_pid and name.startswith(f"{os.getpid()}.") and evidence not in ("child", "rendezvous"):
+        reject(message)  # `exec` has replaced the rank
     with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as rank:
         rank.settimeout(_TIMEOUT_S)
         rank.connect(f"\0{name}")

@@ -111,7 +111,9 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
         launch_context.on_undividable = own_loops.on_undividable
     TrainerHooks(config, arguments, announces, before_training, own_loops.on_other_training, lone).install()
     if launch_context.config.fault_tolerance.enable:  # not in a replay
-        supervise_training(lambda: imports_outlast() or has_started(run_dir), own_loops.on_other_training)
+        supervise_training(
+            lambda: imports_outlast() or has_started(run_dir), own_loops.on_other_training, own_loops.spawn_watcher
+        )
     return after_training
 
 

@@ -8,7 +8,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from outlast.programs.state.tracking.objects import MISSING, Scope, attributes
-from outlast.utils.user_program import Program
+from outlast.utils.user_program import is_program_start
 
 
 def user_frames(scope: Scope) -> list[FrameType]:
@@ -18,7 +18,7 @@ def user_frames(scope: Scope) -> list[FrameType]:
     """
     found = list[FrameType]()
     frame = sys._getframe(1)
-    while frame and frame.f_code is not Program.run.__code__:
+    while frame and not is_program_start(frame):
         if scope.is_users(frame.f_globals.get("__name__", "")):
             found.append(frame)
         frame = frame.f_back

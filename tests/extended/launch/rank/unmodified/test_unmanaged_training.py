@@ -37,7 +37,7 @@ def rank(number, port):
 
 def spawn():
     with socket.create_server(("127.0.0.1", 0)) as reserved:
-        torch.multiprocessing.spawn(rank, (reserved.getsockname()[1],), nprocs=2)
+        torch.multiprocessing.spawn(rank, (reserved.getsockname()[1],), nprocs=2, join=False).join()
 
 def child(call):
     return [sys.executable, "train.py", call]
