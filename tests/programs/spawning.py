@@ -10,6 +10,7 @@ import socket
 import sys
 import time
 from pathlib import Path
+from typing import ClassVar
 
 import torch
 import torch.distributed as dist
@@ -17,8 +18,12 @@ import torch.multiprocessing as mp
 from torch import nn
 
 torch.manual_seed(1)
-scale = 1.0
 step = 0
+
+
+class Config:
+    scale = 1.0
+    noise: ClassVar = {"dropout": 0.2}
 
 
 def fault(name, number):
@@ -33,13 +38,14 @@ def train(rank, size, rate, data, out, results):
     logging.basicConfig(filename=out / f"rank{rank}.log", level=logging.INFO, format="%(message)s")
     dist.init_process_group("gloo", rank=rank, world_size=size)
     data = data[torch.randperm(len(data))[:24]]  # the ranks rely on drawing the same numbers
-    model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.2), nn.Linear(8, 1)))
+    layers = nn.Sequential(nn.Linear(4, 8), nn.Dropout(Config.noise["dropout"]), nn.Linear(8, 1))
+    model = nn.parallel.DistributedDataParallel(layers)
     optimizer = torch.optim.AdamW(model.parameters(), rate)
     sampler = torch.utils.data.DistributedSampler(data)
     for epoch in range(4):
         sampler.set_epoch(epoch)
         for x in torch.utils.data.DataLoader(data, 4, sampler=sampler):
-            loss = model(scale * x).square().mean()
+            loss = model(Config.scale * x).square().mean()
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
@@ -56,7 +62,8 @@ def train(rank, size, rate, data, out, results):
 
 if __name__ == "__main__":
     num_ranks = int(sys.argv[1])
-    scale = 3.0
+    Config.scale = 3.0
+    Config.noise["dropout"] = 0.5
     logging.basicConfig(level=logging.INFO)
     (directory := Path(f"out-{time.time_ns()}")).mkdir()
     with socket.create_server(("127.0.0.1", 0)) as reserved:
@@ -66,4 +73,4 @@ if __name__ == "__main__":
     with (directory / "summary.txt").open("w") as summary:
         for learning_rate in (0.01, 0.02):
             mp.spawn(train, args=(num_ranks, learning_rate, samples, directory, queue), nprocs=num_ranks)
-            print(sorted(queue.get() for _ in range(num_ranks)), scale, torch.rand(1).item(), file=summary)
+            print(sorted(queue.get() for _ in range(num_ranks)), Config.scale, torch.rand(1).item(), file=summary)

@@ -6,14 +6,14 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from types import CodeType, FrameType, FunctionType, ModuleType
+from types import CodeType, FrameType
 from typing import Any
 
 import torch
 
+from outlast.launch.rank.spawned.global_values import GlobalValues
 from outlast.programs.loops.moments import read_rngs, write_rngs
 from outlast.utils.code_events import watch_code
-from outlast.utils.user_sources import is_user_module
 
 
 def _attribute(owner: object, name: str) -> tuple[Callable[[], Any], Callable[[Any], object]]:
@@ -39,23 +39,19 @@ _SETTINGS: list[tuple[Callable[[], Any], Callable[[Any], object]]] = [
 
 
 class ProcessState:
-    """A copy of the global RNGs, of `_SETTINGS`, and of the global variables of the user's modules. It is shallow."""
+    """A copy of the global RNGs, of `_SETTINGS`, and of the user's global values."""
 
     def __init__(self) -> None:
         self._rngs = read_rngs()
         self._settings = [_value_of(read) for read, _ in _SETTINGS]
-        self._variables = [(variables, {**variables}) for variables in _global_variables()]
+        self._values = GlobalValues()
 
     def restore(self) -> None:
         """Give the process this state."""
         for (read, write), value in zip(_SETTINGS, self._settings, strict=True):
             if value is not None and _value_of(read) != value:
                 write(value)
-        for variables, copy in self._variables:
-            for name in variables.keys() - copy.keys():
-                if not isinstance(variables[name], ModuleType):  # a package must keep the modules imported since
-                    del variables[name]
-            variables.update(copy)
+        self._values.restore()
         # That also replaces a seed that is waiting for CUDA to be initialized.
         torch.cuda.manual_seed_all(torch.Generator().set_state(self._rngs["torch"]).initial_seed())
         write_rngs(self._rngs)
@@ -69,15 +65,6 @@ class ProcessState:
             yield
         finally:
             earlier.restore()
-
-
-def _global_variables() -> list[dict[str, Any]]:
-    """Return the global variables of each of the user's modules."""
-    scopes = [vars(module) for name, module in [*sys.modules.items()] if module and is_user_module(name)]
-    # In a child, the main module has only a copy of the variables that its functions use.
-    functions = [value for value in vars(sys.modules["__main__"]).values() if type(value) is FunctionType]
-    scopes += [each.__globals__ for each in functions if is_user_module(each.__globals__.get("__name__"))]
-    return [*{id(scope): scope for scope in scopes}.values()]
 
 
 def _value_of(read: Callable[[], Any]) -> Any:
