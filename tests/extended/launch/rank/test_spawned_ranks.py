@@ -82,7 +82,7 @@ def results(directory: Path) -> dict[str, str]:
     [
         ("mp.spawn(alone)", ()),
         ("mp.spawn(together, nprocs=2)", ("-m", "train")),
-        ("mp.spawn(prepare, nprocs=3); mp.spawn(prepare, nprocs=2); mp.spawn(together, nprocs=2)", ()),
+        ("mp.spawn(prepare); mp.spawn(prepare, nprocs=2); mp.spawn(together, nprocs=2)", ()),
         ("mp.spawn(prepare, nprocs=2); alone(0)", ()),
         (FABRIC.format("ddp"), ()),
         (FABRIC.format("ddp_spawn"), ()),
