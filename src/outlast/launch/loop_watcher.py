@@ -11,6 +11,7 @@ from pathlib import Path
 
 from outlast.config.context.loop_plan import LoopPlan
 from outlast.config.context.placement import Local
+from outlast.config.context.remedies import ONE_HOST_REMEDY
 from outlast.config.settings import with_values
 from outlast.config.sources.precedence import Origin
 from outlast.config.store_urls import training_location
@@ -59,6 +60,8 @@ def first_plan(options: LaunchOptions, run_dir: Path, is_in_use: bool = False) -
         (run_dir / LOOPS).unlink(missing_ok=True)
         return LoopPlan(obstacle=obstacle)
     plan = read_loop_plan(run_dir) or (LoopPlan(obstacle=obstacle) if script_options.find_loops else None)
+    if plan and plan.spawned_ranks and options.nodes > 1:
+        raise ConfigError(f"this run's script spawns its ranks, which {ONE_HOST_REMEDY}")
     if plan and plan.nests and obstacle:
         raise ConfigError(_describe_conflict(plan, obstacle))
     return plan
@@ -70,10 +73,10 @@ def _describe_conflict(plan: LoopPlan, obstacle: str) -> str:
     if not any(site.module.startswith(trainers) for nest in plan.nests for site in nest):
         return f"this run's script trains in its own loop, but {obstacle}"
     return (
-        "this run resumes its trainer unchanged, on one group, so no pool can share its steps: omit the options of a "
-        "pool, or get its newest weights with `outlast download STORE DIR --weights` and start a new run from them in "
-        "another store. A run that begins with --data-parallel N, and without --find-loops, can be joined if groups "
-        "can share its trainer's steps"
+        "this run resumes its trainer unchanged, on one group, so no pool can share its steps: omit the options for "
+        "several groups, or get its newest weights with `outlast download STORE DIR --weights` and start a new run "
+        "from them in another store. A run that begins with --data-parallel N, and without --find-loops, can be joined "
+        "if groups can share its trainer's steps"
     )
 
 
@@ -166,7 +169,7 @@ class LoopWatcher:
             self._pool.dismiss()
         if self._next_plan and not self._pool.is_active():
             is_in_pool = self._pool.options.with_others and self.options.nodes == 1
-            if self._next_plan.nests and is_in_pool and not self._leave_pool():
+            if (self._next_plan.nests or self._next_plan.spawned_ranks) and is_in_pool and not self._leave_pool():
                 return
             plan, self._next_plan = self._next_plan, None
             self._start_again(plan)
@@ -184,10 +187,12 @@ class LoopWatcher:
             self._loop.log("groups couldn't share this trainer's steps, so starting again to resume it as it is")
             _forget_trainings(run_dir, store, self._loop.training)
             self._loop.forget_trainings()
+        elif self.plan and self.plan.spawned_ranks and not plan.spawned_ranks:
+            self._loop.log("the script trains in the parent of those ranks, so starting again with its own children")
         elif self.plan and plan.spawned_ranks != self.plan.spawned_ranks:
             self._loop.log(f"starting again with {pluralize(options.ranks, 'rank')} in place of the script's children")
         elif plan.needs_rank:
-            self._loop.log("those variables weren't the cause, so starting the script again with them")
+            self._loop.log("the script needs those variables after all, so starting it again with them")
         elif not plan.nests:
             self._loop.log("starting the script again without those variables, as `python` would")
         elif (options.groups, options.ranks) != (self._pool.options.groups, self._pool.options.ranks):

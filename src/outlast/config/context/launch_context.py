@@ -19,6 +19,7 @@ from outlast.config.sources.run_arguments import argument_candidates
 from outlast.config.store_urls import training_location
 from outlast.errors import ConfigError
 from outlast.utils.batch_multiplier import data_parallel
+from outlast.utils.processes.rank_env import RankEnv
 
 
 def training_suffix(number: int) -> str:
@@ -62,8 +63,9 @@ class LaunchContext:
     """Given an engine of any front end, returns the coordinator that replaces the one that the settings select."""
     before_run: Callable[[], None] | None = None
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
-    on_early_failure: Callable[[Exception], None] = lambda error: None
-    """Called with the error that has ended a launched program before any training. It may not return."""
+    on_early_failure: Callable[[Exception | None], None] = lambda error: None
+    """Called when a launched program has ended before any training, with its error if it has raised one. It may not
+    return."""
     start_again: Callable[[], None] = lambda: None
     """Has the launcher start the script again, which isn't counted as a failure. It doesn't return."""
     on_several_devices: Callable[[int, bool], None] = lambda count, takes_all_gpus: None
@@ -200,6 +202,11 @@ class LaunchContext:
     def is_only_group(self) -> bool:
         """Whether this process's group has no peers, and expects none from other hosts."""
         return self.num_groups == 1 and not self.plan.has_unknown_groups
+
+    @property
+    def is_spawning_parent(self) -> bool:
+        """Whether the script runs as the parent of several ranks, which take part only in its calls of `spawn`."""
+        return RankEnv.from_env().size < self.plan.spawned_ranks
 
     @property
     def has_default_batch(self) -> bool:

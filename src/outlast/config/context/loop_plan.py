@@ -63,11 +63,13 @@ class LoopPlan:
         obstacle: Why this launch can't run such a script, and what to do about it, or "".
         hides_rank: Whether a single rank runs without torchrun's variables, which would mislead the script.
         needs_rank: Whether a start without those variables has shown that the script must keep them.
+        has_trained_with_rank: Whether it is known to train with them, so that any failure without them shows that.
         manual: The indices of the nests that update their weights without `torch.optim`.
         callers: The loops of the nests that take their items from a generator in which the next loops are.
         probes: The lines under which those loops only make trial steps before the first training.
         includes_trainers: Whether the loops of a transformers or Lightning trainer count as the script's own.
         spawned_ranks: The number of ranks that the script starts with `torch.multiprocessing.spawn`, or 0.
+        abandoned_spawns: Its earlier values. Children of those numbers aren't the ones that train.
         seeds_each_rank: Whether the ranks have different default seeds. In a run of 0.7.0, they have the same.
     """
 
@@ -80,7 +82,9 @@ class LoopPlan:
     probes: tuple[ProbeSite, ...] = ()
     includes_trainers: bool = False
     spawned_ranks: int = 0
+    abandoned_spawns: tuple[int, ...] = ()
     seeds_each_rank: bool = False
+    has_trained_with_rank: bool = False
 
     def is_manual(self, nest: Nest) -> bool:
         """Return whether one of the nests updates its weights without `torch.optim`."""
@@ -98,5 +102,7 @@ class LoopPlan:
             plan,
             includes_trainers=values.get("includes_trainers", False),
             spawned_ranks=values.get("spawned_ranks", 0),
+            abandoned_spawns=tuple(values.get("abandoned_spawns", ())),
             seeds_each_rank=values.get("seeds_each_rank", False),
+            has_trained_with_rank=values.get("has_trained_with_rank", False),
         )

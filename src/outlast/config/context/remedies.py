@@ -6,6 +6,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.config.sources.script_options import allow_change_option
 
 OWN_RESUME_REMEDY = "To run it without checkpoints, with restarts and stored files, pass --own-resume"
+ONE_HOST_REMEDY = "needs a single host: omit --nnodes, or let each rank call the training function, as under torchrun"
 
 
 def option(name: str, value: int | list[str]) -> str:

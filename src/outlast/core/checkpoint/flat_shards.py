@@ -10,12 +10,13 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.distributed.fsdp._common_utils import clean_tensor_name
 
 from outlast.core.checkpoint.state_dict import SavedCheckpoint
+from outlast.utils.module_wrappers import unwrapped_name
 
 FLAT_SHARDS = "flat_shards"
 """The key of that description in `state.json`."""
+_FSDP1_WRAPPED = "_fsdp_wrapped_module."
 
 
 class Weight(NamedTuple):
@@ -76,4 +77,4 @@ def with_joined_shards(saved: SavedCheckpoint, tensors: Mapping[str, Tensor]) ->
             for weight in map(Weight._make, weights):
                 view = flat.as_strided(weight.shape, weight.stride, weight.offset)
                 joined[weight.name] = view.clone(memory_format=torch.contiguous_format)
-    return {clean_tensor_name(name): t for name, t in joined.items()}
+    return {unwrapped_name(name).replace(_FSDP1_WRAPPED, ""): t for name, t in joined.items()}

@@ -123,12 +123,13 @@ def run_program(plan: RankPlan, start: ScriptStart, prepare: Callable[[], AfterT
         if _ended_early_on_restart(e, config.job.run_dir):
             _report_early_end(program, config.job.run_dir, is_clean_exit)
             raise
-        if isinstance(e, Exception) and not launch_context.has_begun:
-            launch_context.on_early_failure(e)
+        if not (launch_context.has_begun or getattr(e, "code", None) == EXIT_STOPPED):
+            launch_context.on_early_failure(e if isinstance(e, Exception) else None)
         if launch_context.has_begun or not is_clean_exit:
             raise
         code = EXIT_OK
     if not launch_context.has_begun:
+        launch_context.on_early_failure(None)
         message = f"{program.target} exited without calling outlast.run{_explain_missing_run(plan)}"
         if plan.outputs:
             from outlast.launch.rank.unmodified.unmanaged_files import store_earlier_files  # with the code for stores
@@ -147,12 +148,12 @@ def _run_with_own_resume(plan: RankPlan, start: ScriptStart) -> int:
     prepare_own_resume(plan)
     begin_own_resume(plan.program.args)
     watch_early_variables()
-    _run_own_share(plan.program)
+    _run_on_this_rank(plan.program)
     return EXIT_OK
 
 
-def _run_own_share(program: Program) -> None:
-    """Run a program or, if it spawns its ranks, this rank's share of it."""
+def _run_on_this_rank(program: Program) -> None:
+    """Run a program or, if it spawns its ranks, this rank's side of it."""
     if launch_context.plan.spawned_ranks:
         from outlast.launch.rank.spawned.ranks import run_spawning_program  # other programs load none of that
 
@@ -283,7 +284,7 @@ def run_with_threads(program: Program) -> None:
 
     early_exit = None
     try:
-        _run_own_share(program)
+        _run_on_this_rank(program)
     except SystemExit as e:
         if e.code:
             raise

@@ -1,9 +1,12 @@
-"""Decides which epochs get a checkpoint at their last step. Here, an epoch is one entry into an inner loop.
+"""Decides which epochs get a checkpoint at their last step.
+
+Here, an epoch is one entry into the innermost loop that makes several steps, unless that is the outermost one.
 
 The code after an epoch, such as a validation, runs for the first time only after much training, and may have a typo.
 If it takes long, a fault is likely to strike in it, and no checkpoint can be written there. Uses no clock and no I/O.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 LONG_PAUSE_S = 60.0
@@ -52,16 +55,24 @@ class EpochEnds:
             self._loops[depth].previous_passes = num_passes
             self._left.append(self._loops[depth])
 
-    def on_step(self, depth: int, num_passes: int, now: float) -> bool:
-        """Note that a step has ended after some passes of a loop, and return whether it should get a checkpoint."""
+    def on_step(self, passes: Sequence[int], now: float) -> bool:
+        """Note that a step has ended after some passes of each open loop, and return whether it gets a checkpoint."""
         for each in self._left:
             each.is_risky = now - self._stepped_at > LONG_PAUSE_S
         self._left.clear()
         self._stepped_at = now
-        if not depth or depth not in self._loops:  # the outermost loop's end has the run's last checkpoint
-            return False
-        loop = self._loops[depth]
-        passes_per_step = num_passes - loop.passes_at_step  # more than one with gradient accumulation
-        loop.passes_at_step = num_passes
-        ends = [end for end in (loop.length, loop.previous_passes) if end]
-        return loop.is_risky and any(0 <= end - num_passes < passes_per_step for end in ends)
+        epoch: _Loop | None = None
+        is_last_step = False
+        for depth, num_passes in enumerate(passes):
+            if not depth or depth not in self._loops:  # the outermost loop's end has the run's last checkpoint
+                continue
+            loop = self._loops[depth]
+            is_first_step = not loop.passes_at_step
+            passes_per_step = num_passes - loop.passes_at_step  # more than one with gradient accumulation
+            loop.passes_at_step = num_passes
+            ends = [end for end in (loop.length, loop.previous_passes) if end]
+            is_at_end = any(0 <= end - num_passes < passes_per_step for end in ends)
+            if not (is_first_step and is_at_end):  # such a loop is over the microbatches of one step
+                epoch = loop
+                is_last_step = is_at_end
+        return epoch is not None and epoch.is_risky and is_last_step

@@ -1,4 +1,4 @@
-"""Estimates how many items a loop's header gives, only so that the run's progress can be shown.
+"""Estimates how many items a loop's header gives, to show the progress and to foresee an epoch's end.
 
 Asking must not change the training. A sampler's own `__len__` may shuffle, and a stream's may read all of its data, so
 neither is called. Such a header has no known length, unless the script has told a progress bar.

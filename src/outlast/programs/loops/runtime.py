@@ -85,7 +85,7 @@ class LoopRuntime:
             self.training.has_inner_exit_test |= is_next and has_exit_test
             return TrainingLoop(self, self.training, site) if is_next else PlainLoop()
         nest = next((nest for nest in self._plan.nests if nest[0] == site), None)
-        if nest is None or launch_context.is_probing:
+        if nest is None or launch_context.is_probing or launch_context.is_spawning_parent:
             return PlainLoop()
         with exit_on_user_error():
             if self._probes.is_probe():

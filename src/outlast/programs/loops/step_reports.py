@@ -4,7 +4,6 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -12,7 +11,6 @@ from torch import Tensor
 from outlast.config.context.loop_plan import Nest
 from outlast.core.events import EventLog, kinds
 from outlast.programs.loops.cursor import LoopPosition
-from outlast.programs.loops.header_lengths import estimate_length
 from outlast.programs.loops.progress import ProgressEstimator
 from outlast.programs.loops.trainer_plans import find_planner
 
@@ -47,9 +45,9 @@ class StepReporter:
         """Exclude the time so far from the next step's."""
         self._ended_at = time.perf_counter()
 
-    def note_header(self, depth: int, header: Any) -> None:
-        """Note the value over which a loop is about to iterate."""
-        self._progress.lengths[depth] = estimate_length(header)
+    def note_length(self, depth: int, length: int | None) -> None:
+        """Note how many items a loop that is about to begin is expected to get."""
+        self._progress.lengths[depth] = length
 
     def add(self, step: int, loss: Tensor | None, lr: float | None, positions: Sequence[LoopPosition]) -> None:
         """Report a step that has just ended in some open loops, now or during a later call."""

@@ -266,9 +266,10 @@ class ScriptTraining:
             self._tracker.program.frames.release_values()
         is_shared = depth > 0 and (id(iterable) in self._tracker.program.initial.entries or self._was_used(iterable))
         self._iterators.note_header(depth, iterable)
-        self._reporter.note_header(depth, iterable)
+        length = estimate_length(iterable)
+        self._reporter.note_length(depth, length)
         self._header_ids[depth] = 0 if is_shared else id(iterable)
-        self._epoch_ends.on_entry(depth, estimate_length(iterable), self.cursor.positions[-1].num_passes)
+        self._epoch_ends.on_entry(depth, length, self.cursor.positions[-1].num_passes)
         if self._batch_changes and self.cursor.is_returning:
             items = self._batch_changes.items_of(iterable)
         else:
@@ -452,13 +453,12 @@ class ScriptTraining:
         self._checkpoint_between_passes(is_possible=False)
         self._commit()
         self._hang_watch.on_step()
-        positions = self.cursor.positions
         flags = [
             engine.stop.requested,
             not self.cursor.is_resumable,
             bool(engine.reproducibility.own_nondeterminism()),
             self._moments.has_long_steps,
-            self._epoch_ends.on_step(len(positions) - 1, positions[-1].num_passes, time.monotonic()),
+            self._epoch_ends.on_step([each.num_passes for each in self.cursor.positions], time.monotonic()),
             self._finite_weights.is_due,
         ]
         shared = map(any, zip(*engine.ranks.all(flags), strict=True))

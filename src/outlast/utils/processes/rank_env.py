@@ -86,6 +86,12 @@ def torchrun_variables(rank: int, size: int, local_rank: int, host: str, port: i
     return {name: str(value) for name, value in values.items()}
 
 
+def pop_torchrun_variables() -> dict[str, str]:
+    """Remove those variables from the environment, so that the program and its children can set up ranks themselves."""
+    names = (*torchrun_variables(0, 1, 0, "", 0), "TORCHELASTIC_USE_AGENT_STORE")
+    return {name: os.environ.pop(name) for name in names if name in os.environ}
+
+
 def rendezvous_address() -> tuple[str, int]:
     """Return the rendezvous host and port from MASTER_ADDR and MASTER_PORT.
 

@@ -60,13 +60,43 @@ def unseeded(rank):
     fit(model, torch.optim.SGD(model.parameters(), 0.1))
     dist.barrier()
 
+def connect(rank):
+    dist.init_process_group("gloo", f"file://{os.getcwd()}/first", rank=rank, world_size=2)
+    dist.barrier()
+    dist.destroy_process_group()
+
+def one_step(rank):
+    build(rank)[1].step()
+
+def with_global_model(rank, name):
+    fit(SHARED, torch.optim.SGD(SHARED.parameters(), 0.1))
+    report(name, SHARED.weight.tolist())
+
+def with_flag(rank):
+    alone(rank)
+    report("flag", [*os.registered])
+
+torch.manual_seed(7)
+SHARED = torch.nn.Linear(4, 1)
+os.registered = [*getattr(os, "registered", ()), "once"]  # stands for a library's registry
+
 if __name__ == "__main__":
+"""
+HELPER = """
+import torch, train
+torch.manual_seed(5)
+SCALE = torch.rand(1).item()
+
+def work(rank):
+    train.report("drawn" + str(rank), (SCALE, torch.rand(1).item()))
+    train.together(rank)
 """
 FABRIC = "import lightning; lightning.Fabric(accelerator='cpu', devices=2, strategy='{}').launch(with_fabric)"
 
 
 def launch(directory: Path, call: str, *program: str) -> tuple[int, str]:
     (directory / "host").mkdir()
+    (directory / "host" / "helper.py").write_text(HELPER)
     (directory / "host" / "train.py").write_text(f"{PRELUDE}    {call}\n")
     words = ("launch", *(program or ["train.py"]), "--page=off", "--checkpoint.interval=2")
     done = outlast(*words, "--checkpoint.async_mode=disabled", cwd=directory / "host", MARKER=f"{directory}/killed")
@@ -84,10 +114,22 @@ def results(directory: Path) -> dict[str, str]:
         ("mp.spawn(together, nprocs=2)", ("-m", "train")),
         ("mp.spawn(prepare); mp.spawn(prepare, nprocs=2); mp.spawn(together, nprocs=2)", ()),
         ("mp.spawn(prepare, nprocs=2); alone(0)", ()),
+        ("mp.spawn(connect, nprocs=2); alone(0)", ()),
+        ("mp.spawn(one_step); mp.spawn(together, nprocs=2)", ()),
+        ("[mp.spawn(with_global_model, (n,)) for n in 'ab']; report('parent', SHARED.weight.tolist())", ()),
+        ("SHARED.weight.data.add_(1); mp.spawn(with_global_model, ('a',))", ()),
+        ("unrelated = build(3); mp.spawn(with_flag); report('parent', unrelated[0].weight.tolist())", ()),
+        ("import helper; helper.SCALE = 2; mp.spawn(helper.work, nprocs=2); report('parent', helper.SCALE)", ()),
+        ("together(0, 1) if 'RANK' in os.environ else mp.spawn(together, nprocs=2)", ()),
+        ("mp.spawn(together, nprocs=2)", ("train.py", "--with-others", "--run-dir=run")),
         (FABRIC.format("ddp"), ()),
         (FABRIC.format("ddp_spawn"), ()),
     ],
-    ids=["one child", "a module", "after other children", "only other children", "Fabric", "Fabric with spawn"],
+    ids=[
+        *("one child", "a module", "after other children", "only other children", "ranks that only prepare"),
+        *("a probe on one rank", "a global model twice", "a global model of the parent", "one top level"),
+        *("an import under the guard", "also for torchrun", "in a pool", "Fabric", "Fabric with spawn"),
+    ],
 )
 def test_a_kill_changes_no_bit(tmp_path: Path, call: str, program: tuple[str, ...]) -> None:
     code, out = launch(tmp_path, call, *program)
@@ -106,3 +148,13 @@ def test_ranks_without_a_seed_draw_their_own_numbers(tmp_path: Path) -> None:
 def test_ranks_of_a_larger_job_are_rejected(tmp_path: Path) -> None:
     code, out = launch(tmp_path, "mp.spawn(together, args=(4,), nprocs=2)")
     assert code == EXIT_REFUSED and "of 4: expected the same numbers, as on a single node" in out, out
+
+
+def test_a_parent_that_sets_up_a_larger_job_is_rejected(tmp_path: Path) -> None:
+    code, out = launch(tmp_path, "os.environ['WORLD_SIZE'] = '4'; mp.spawn(together, nprocs=2)")
+    assert code == EXIT_REFUSED and "with WORLD_SIZE=4: expected the same numbers" in out, out
+
+
+def test_a_script_that_insists_on_torchrun_gets_its_variables(tmp_path: Path) -> None:
+    code, out = launch(tmp_path, "together(0, 1) if 'RANK' in os.environ else sys.exit('use torchrun')")
+    assert code == EXIT_OK and "resumed from step" in out and "needs those variables after all" in out, out

@@ -9,7 +9,10 @@ from typing import Any
 
 import torch.multiprocessing
 
+from outlast.config.context.launch_context import launch_context
+from outlast.config.context.loop_plan import LoopPlan
 from outlast.utils.patching import assigned, replaced
+from outlast.utils.processes.rank_env import RankEnv, pop_torchrun_variables
 
 
 @dataclass(frozen=True)
@@ -49,12 +52,13 @@ class SpawnWatcher:
     """Relates what this process's children report to the call that has started them.
 
     Args:
-        known_ranks: The number of ranks that the script is known to spawn, or 0.
-        on_ranks: Called with the number of children that have turned out to be ranks.
+        plan: What the launcher knows of the script.
+        on_ranks: Called with the number of children that have turned out to be ranks, and with whether they have
+            trained for longer than a warm-up.
     """
 
-    def __init__(self, known_ranks: int, on_ranks: Callable[[int], None]) -> None:
-        self._known_ranks = known_ranks
+    def __init__(self, plan: LoopPlan, on_ranks: Callable[[int, bool], None]) -> None:
+        self._plan = plan
         self._on_ranks = on_ranks
         self._call: SpawnCall | None = None
         self._has_process_group = False
@@ -62,6 +66,9 @@ class SpawnWatcher:
     def on_call(self, call: SpawnCall, start_children: Callable[[], Any]) -> Any:
         """Start a call's real children, and wait for them if the script does."""
         self._has_process_group = False
+        is_final = launch_context.has_begun or self._plan.obstacle or call.nprocs in self._plan.abandoned_spawns
+        if call.is_replaceable and is_final and RankEnv.from_env().size == 1:
+            pop_torchrun_variables()  # no ranks will take the place of these children, which need their own rendezvous
         with assigned(self, "_call", call if call.is_replaceable else None):
             return start_children()
 
@@ -70,10 +77,10 @@ class SpawnWatcher:
         self._has_process_group = True
         # Until then, the children inherit torchrun's variables, which may keep them from ever making a step. Later,
         # only a step counts, since a script may also evaluate on another number of ranks.
-        if self._call and not self._known_ranks:
-            self._on_ranks(self._call.nprocs)
+        if self._call and not self._plan.spawned_ranks:
+            self._on_ranks(self._call.nprocs, False)
 
-    def on_step(self) -> None:
+    def on_step(self, is_long: bool) -> None:
         """Note that a child makes an optimizer step. Several without a process group train no common model."""
         if self._call and (self._has_process_group or self._call.nprocs == 1):
-            self._on_ranks(self._call.nprocs)
+            self._on_ranks(self._call.nprocs, is_long)

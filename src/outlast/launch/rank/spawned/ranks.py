@@ -3,6 +3,7 @@
 import gc
 import itertools
 import os
+import pickle
 import secrets
 import socket
 import sys
@@ -10,27 +11,27 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
-from multiprocessing import resource_sharer, spawn
+from multiprocessing import spawn
 from multiprocessing.connection import Connection
-from multiprocessing.context import set_spawning_popen
-from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 from urllib.parse import parse_qsl, urlparse
 
 import torch
 import torch.distributed as dist
+from torch.distributed import PrefixStore, Store, TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
 from outlast.config.context.launch_context import launch_context
+from outlast.config.context.remedies import OWN_RESUME_REMEDY
 from outlast.errors import StorageError
 from outlast.launch.rank.spawned.discovery import SpawnCall, intercepting_spawn
-from outlast.launch.rank.spawned.top_level import MainGuard, ProcessState
-from outlast.launch.rank.unmodified.plain_loop import OWN_RESUME_REMEDY, reject
+from outlast.launch.rank.spawned.pickled_calls import CallInSameProcess, pickled
+from outlast.launch.rank.spawned.top_level import TopLevel
+from outlast.launch.rank.unmodified.plain_loop import reject
 from outlast.launch.replicas.start_requests import wait_for_restart
 from outlast.utils.host.sockets import is_same_user
 from outlast.utils.patching import assigned, replaced
-from outlast.utils.processes.rank_env import STORE, RankEnv, torchrun_variables
+from outlast.utils.processes.rank_env import STORE, RankEnv, pop_torchrun_variables
 from outlast.utils.user_program import Program, call_as_program
 
 CONNECT_TIMEOUT_S = 600.0
@@ -39,7 +40,7 @@ _ADDRESS_KEY = "outlast/spawned/address"
 
 
 @dataclass(frozen=True)
-class _Part:
+class _Request:
     """What rank 0 sends to another rank. Like the data for a child, it is a pickle that never leaves the host.
 
     Attributes:
@@ -53,17 +54,8 @@ class _Part:
     call: bytes
 
 
-class _SharingDescriptors:
-    """Stands for the `Popen` of a child, without which `multiprocessing` refuses to pickle its queues and locks."""
-
-    DupFd = resource_sharer.DupFd
-
-    def duplicate_for_child(self, descriptor: int) -> int:
-        return descriptor
-
-
 def run_spawning_program(program: Program) -> None:
-    """Run this rank's share of a program that spawns as many ranks as the launcher has started."""
+    """Run this rank's side of a program that spawns as many ranks as the launcher has started."""
     ranks = _SpawnedRanks()
     if ranks.rank == 0:
         ranks.run_parent(program)
@@ -80,13 +72,13 @@ class _SpawnedRanks:
         self._size = rank_env.size
         self._pid = os.getpid()
         host, _, port = os.environ[STORE].rpartition(":")
-        self._store = dist.TCPStore(host, int(port), timeout=timedelta(seconds=CONNECT_TIMEOUT_S))
+        self._store = TCPStore(host, int(port), timeout=timedelta(seconds=CONNECT_TIMEOUT_S))
         self._rendezvous_numbers = itertools.count()
         self._peers = list[Connection]()
-        self._is_in_part = False
+        self._top_level = TopLevel()
+        self._is_in_call = False
         # A script that finds these variables would take itself for a rank of torchrun, and not spawn any.
-        names = (*torchrun_variables(0, 1, 0, "", 0), "TORCHELASTIC_USE_AGENT_STORE")
-        variables = {name: os.environ.pop(name) for name in names if name in os.environ}
+        variables = pop_torchrun_variables()
         self._variables = variables if self._size > 1 else {}
 
     # Rank 0 ----------------------------------------------------------------------------------------
@@ -94,8 +86,9 @@ class _SpawnedRanks:
     def run_parent(self, program: Program) -> None:
         """Run the program. The other ranks end when it does."""
         self._peers = [*self._accept_peers()]
+        self._top_level.watch_parent()
         try:
-            with intercepting_spawn(partial(self._on_call, MainGuard())):
+            with intercepting_spawn(self._on_call):
                 program.run()
         finally:
             # After a failure, the launcher ends the other ranks. Their own exits would hide its cause.
@@ -118,19 +111,21 @@ class _SpawnedRanks:
                         missing -= 1
                         yield Connection(peer.detach())
 
-    def _on_call(self, guard: MainGuard, call: SpawnCall, start_children: Callable[[], Any]) -> Any:
-        is_parent = os.getpid() == self._pid and not self._is_in_part
+    def _on_call(self, call: SpawnCall, start_children: Callable[[], Any]) -> Any:
+        is_parent = os.getpid() == self._pid and not self._is_in_call
         if not (is_parent and call.is_replaceable and call.nprocs == self._size):
             return start_children()
+        if self._size > 1 and os.environ.get("WORLD_SIZE", str(self._size)) != str(self._size):
+            _reject_larger_job(f"the script spawns {self._size} children with WORLD_SIZE={os.environ['WORLD_SIZE']}")
         preparation = spawn.get_preparation_data("SpawnProcess")
         del preparation["outlast"]  # the hooks for a child that is no rank
         preparation["authkey"] = bytes(preparation["authkey"])  # with which a rank fetches the arguments' descriptors
         for peer in self._peers:
-            peer.send(_Part(preparation, {**os.environ}, _pickled(call)))
+            peer.send(_Request(preparation, {**os.environ}, pickled(call)))
         # The function gets a copy of its arguments, as in a child.
-        fn, args = ForkingPickler.loads(_pickled(call))
-        with (guard.state or ProcessState()).applied():
-            self._run_part(fn, args)
+        own_call = CallInSameProcess(call)
+        with self._top_level.hiding_parent(preparation):
+            self._make_call(*own_call.load())
         try:
             for peer in self._peers:
                 peer.recv_bytes()  # that has no limit, like the `join` that it replaces
@@ -142,19 +137,13 @@ class _SpawnedRanks:
 
     def run_child(self) -> None:
         """Make each call that rank 0 sends, until its program has ended."""
-        top_level: ProcessState | None = None
         with self._connect() as parent:
-            while part := _receive(parent):
+            while request := _receive(parent):
                 own = {name: value for name, value in os.environ.items() if name.startswith("OUTLAST_")}
                 os.environ.clear()
-                os.environ.update(part.environment | own)
-                if top_level:
-                    os.chdir(part.preparation["dir"])
-                else:
-                    call_as_program(spawn.prepare, part.preparation)
-                    top_level = ProcessState()
-                with top_level.applied():
-                    self._run_part(*ForkingPickler.loads(part.call))
+                os.environ.update(request.environment | own)
+                self._top_level.run_anew(request.preparation)
+                self._make_call(*pickle.loads(request.call))  # noqa: S301 (see `_Request`)
                 parent.send_bytes(b"")
 
     def _connect(self) -> Connection:
@@ -166,7 +155,7 @@ class _SpawnedRanks:
 
     # All ranks -------------------------------------------------------------------------------------
 
-    def _run_part(self, fn: Callable[..., object], args: tuple[Any, ...]) -> None:
+    def _make_call(self, fn: Callable[..., object], args: tuple[Any, ...]) -> None:
         """Call the function, and then release what a child would by exiting."""
         with self._as_child():
             try:
@@ -188,37 +177,30 @@ class _SpawnedRanks:
         environment = {**os.environ}
         directory = Path.cwd()
         os.environ.update(self._variables)
-        with replaced(module, "_rendezvous_handlers", handlers), assigned(self, "_is_in_part", True):
+        with replaced(module, "_rendezvous_handlers", handlers), assigned(self, "_is_in_call", True):
             yield
         if self.rank == 0:  # after an error, the launcher's code still needs to know the rank
             os.environ.clear()
             os.environ.update(environment)
             os.chdir(directory)
 
-    def _rendezvous(self, url: str, timeout: timedelta | None = None) -> Iterator[tuple[dist.Store, int, int]]:
+    def _rendezvous(self, url: str, timeout: timedelta | None = None) -> Iterator[tuple[Store, int, int]]:
         """Handle a rendezvous. The script's own port may be in use, and its own file may be left from before a kill."""
         query = dict(parse_qsl(urlparse(url).query))
         rank = int(query.get("rank") or os.environ.get("RANK", self.rank))
         size = int(query.get("world_size") or os.environ.get("WORLD_SIZE", self._size))
         if (rank, size) != (self.rank, self._size):
-            reject(
-                f"child {self.rank} of the {self._size} that the script spawns joins as rank {rank} of {size}: "
-                f"expected the same numbers, as on a single node. {OWN_RESUME_REMEDY}"
-            )
-        yield dist.PrefixStore(f"outlast/spawned/{next(self._rendezvous_numbers)}", self._store), rank, size
+            child = f"child {self.rank} of the {self._size} that the script spawns"
+            _reject_larger_job(f"{child} joins as rank {rank} of {size}")
+        yield PrefixStore(f"outlast/spawned/{next(self._rendezvous_numbers)}", self._store), rank, size
 
 
-def _pickled(call: SpawnCall) -> bytes:
-    """Pickle a call for one rank. Each descriptor in it can be fetched only once."""
-    set_spawning_popen(_SharingDescriptors())  # pyright: ignore[reportArgumentType]
-    try:
-        return bytes(ForkingPickler.dumps((call.fn, call.args)))
-    finally:
-        set_spawning_popen(None)
+def _reject_larger_job(found: str) -> NoReturn:
+    reject(f"{found}: expected the same numbers, as on a single node. {OWN_RESUME_REMEDY}")
 
 
-def _receive(parent: Connection) -> _Part | None:
-    """Wait for the next part, or return None if the program has ended."""
+def _receive(parent: Connection) -> _Request | None:
+    """Wait for the next request, or return None if the program has ended."""
     try:
         return parent.recv()
     except (EOFError, ConnectionError):  # rank 0 has failed

@@ -1,104 +1,114 @@
-"""The state of a process that has run only a script's top level, as a spawned child has when its function begins."""
+"""Gives a call the state of a spawned child, which has run only the script's top level when its function begins.
 
-import dis
-import logging
+Rank 0 has run that top level already. Its first call reuses the result if the parent has changed none of it, because
+some libraries refuse to register a flag or a model twice. Any other call imports the user's modules anew.
+"""
+
+import ast
+import secrets
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
+from multiprocessing import spawn
+from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
-import torch
+import xxhash
 
-from outlast.launch.rank.spawned.global_values import GlobalValues
-from outlast.programs.loops.moments import read_rngs, write_rngs
+from outlast.config.context.launch_context import launch_context
+from outlast.core.gradients.numerics.rng import seed_all
+from outlast.launch.rank.spawned.process_state import ProcessState
+from outlast.programs.state.tracking.objects import Scope
+from outlast.programs.state.tracking.snapshot import COMPLETE, Snapshot
 from outlast.utils.code_events import watch_code
+from outlast.utils.user_program import call_as_program
 
 
-def _attribute(owner: object, name: str) -> tuple[Callable[[], Any], Callable[[Any], object]]:
-    return partial(getattr, owner, name), partial(setattr, owner, name)
+class _GuardState(NamedTuple):
+    """The process and the user's global values, when the script has reached `if __name__ == "__main__"`."""
+
+    process: ProcessState
+    values: Snapshot
 
 
-def _set_log_handlers(handlers: list[logging.Handler]) -> None:
-    logging.root.handlers = [*handlers]
-
-
-_SETTINGS: list[tuple[Callable[[], Any], Callable[[Any], object]]] = [
-    (torch.get_default_dtype, torch.set_default_dtype),
-    (torch.is_grad_enabled, torch.set_grad_enabled),
-    (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
-    (torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
-    (torch.get_num_threads, torch.set_num_threads),
-    *(_attribute(torch.backends.cudnn, name) for name in ("enabled", "benchmark", "deterministic", "allow_tf32")),
-    # With the parent's handlers, the function's `logging.basicConfig` would do nothing.
-    (lambda: [*logging.root.handlers], _set_log_handlers),
-    (lambda: logging.root.level, logging.root.setLevel),
-]
-"""A getter and a setter for each setting of a process that scripts commonly change."""
-
-
-class ProcessState:
-    """A copy of the global RNGs, of `_SETTINGS`, and of the user's global values."""
+class TopLevel:
+    """Prepares one rank for each call. Construct it before any of the user's code runs."""
 
     def __init__(self) -> None:
-        self._rngs = read_rngs()
-        self._settings = [_value_of(read) for read, _ in _SETTINGS]
-        self._values = GlobalValues()
+        self._initial = ProcessState()
+        self._num_calls = 0
+        self._guard_line: int | None = None
+        self._at_guard: _GuardState | None = None
 
-    def restore(self) -> None:
-        """Give the process this state."""
-        for (read, write), value in zip(_SETTINGS, self._settings, strict=True):
-            if value is not None and _value_of(read) != value:
-                write(value)
-        self._values.restore()
-        # That also replaces a seed that is waiting for CUDA to be initialized.
-        torch.cuda.manual_seed_all(torch.Generator().set_state(self._rngs["torch"]).initial_seed())
-        write_rngs(self._rngs)
+    def watch_parent(self) -> None:
+        """Record the state with which this process, which is about to run the script, reaches its main guard."""
+        sys.addaudithook(self._on_audit_event)
+
+    def run_anew(self, preparation: Mapping[str, Any]) -> None:
+        """Run the top level as a new child does, given the argument of `multiprocessing.spawn.prepare`."""
+        self._initial.restore()
+        if self._num_calls:  # the children of two calls draw different numbers, unless the script seeds them
+            seed = launch_context.plan.options.default_seed
+            seed_all(
+                secrets.randbits(32) if seed is None else xxhash.xxh32_intdigest(f"{seed} {self._num_calls}".encode())
+            )
+        self._num_calls += 1
+        call_as_program(spawn.prepare, preparation)
 
     @contextmanager
-    def applied(self) -> Iterator[None]:
-        """Context manager in which the process has this state, and after which it has its earlier one again."""
-        earlier = ProcessState()
-        self.restore()
-        try:
-            yield
-        finally:
-            earlier.restore()
+    def hiding_parent(self, preparation: Mapping[str, Any]) -> Iterator[None]:
+        """Context manager in which the parent's process is like a child's, and after which it is the parent's again."""
+        parent = ProcessState()
+        at_guard, self._at_guard = self._at_guard, None
+        parent_values = None
+        if at_guard and _has_only_new_variables(at_guard.values):
+            parent_values = Snapshot(at_guard.values.roots, Scope())
+            _undo_changes(at_guard.values)
+            at_guard.process.restore()
+            self._num_calls += 1
+        else:
+            self.run_anew({key: value for key, value in preparation.items() if key.startswith("init_main_")})
+        yield
+        if parent_values:
+            _undo_changes(parent_values)
+        parent.restore()
 
-
-def _value_of(read: Callable[[], Any]) -> Any:
-    try:
-        return read()
-    except RuntimeError:  # PyTorch's older flags for TF32 can't be read once a script has used the newer ones
-        return None
-
-
-class MainGuard:
-    """Records the state with which the main module first compares a name with `"__main__"`.
-
-    Up to there, the parent has run the same code as a child. Construct it before the script starts.
-
-    Attributes:
-        state: That state, once the script has reached the place.
-    """
-
-    def __init__(self) -> None:
-        self.state: ProcessState | None = None
-        self._line: int | None = None
-        sys.addaudithook(self._on_event)
-
-    def _on_event(self, event: str, args: tuple[Any, ...]) -> None:
-        if event != "exec" or self._line is not None or not isinstance(code := args[0], CodeType):
+    def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
+        if event != "exec" or self._guard_line is not None or not isinstance(code := args[0], CodeType):
             return
         if code.co_filename != getattr(sys.modules["__main__"], "__file__", None):
             return
-        lines = (each.line_number for each in dis.get_instructions(code) if each.argval == "__main__")
-        self._line = next(lines, None) or 0
-        if self._line:
+        self._guard_line = 0  # first, because parsing raises audit events too
+        if code.co_filename.endswith(".py"):
+            self._guard_line = _line_of_guard(ast.parse(Path(code.co_filename).read_bytes()))
+        if self._guard_line:
             watch_code(code, {sys.monitoring.events.LINE: self._on_line})
 
     def _on_line(self, frame: FrameType) -> None:
-        if frame.f_lineno == self._line:
-            self.state = ProcessState()
+        if frame.f_lineno == self._guard_line:
             watch_code(frame.f_code, {})
+            process = ProcessState()
+            values = Snapshot({name: vars(module) for name, module in process.modules.items()}, Scope(), COMPLETE)
+            values.compare_completely()
+            self._at_guard = _GuardState(process, values)
+
+
+def _line_of_guard(tree: ast.Module) -> int:
+    """Return the line of a module's last statement, if a child runs everything but that. Otherwise return 0."""
+    mentions = [node for node in ast.walk(tree) if isinstance(node, ast.Constant) and node.value == "__main__"]
+    match tree.body:
+        case [*_, ast.If(test=test, orelse=[])] if len(mentions) == 1 and ast.unparse(test) == "__name__ == '__main__'":
+            return test.lineno
+        case _:
+            return 0
+
+
+def _has_only_new_variables(values: Snapshot) -> bool:
+    values.compare_completely()
+    return all(change.is_new_variable for change in values.changes())
+
+
+def _undo_changes(values: Snapshot) -> None:
+    for change in values.changes():
+        change.undo()

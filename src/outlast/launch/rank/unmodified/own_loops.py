@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 import torch
+import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan, ProbeSite
-from outlast.config.context.remedies import OWN_RESUME_REMEDY
+from outlast.config.context.remedies import ONE_HOST_REMEDY, OWN_RESUME_REMEDY
 from outlast.core.parallel import first_line
 from outlast.core.run_dir.checkpoint_files import checkpoint_steps
 from outlast.errors import UserError
@@ -71,7 +72,7 @@ class OwnLoops:
         """Holds what stays replaced for the life of the process."""
         self._num_steps = 0
         self._unresumable_time = UnresumableTime()
-        self.spawn_watcher = SpawnWatcher(plan.spawned_ranks, self._on_spawned_ranks)
+        self.spawn_watcher = SpawnWatcher(plan, self._on_spawned_ranks)
 
     def install(self, before_training: Callable[[], None]) -> None:
         """Install the hooks, before the script runs. `before_training` is called when it enters known loops."""
@@ -124,25 +125,53 @@ class OwnLoops:
         if is_alone and is_new and os.getpid() == self._pid and not imports_outlast():
             self._start_again(replace(self._plan, includes_trainers=True))
 
-    def _on_early_failure(self, error: Exception) -> None:
+    def _on_early_failure(self, error: Exception | None) -> None:
         """Start again as plain `python` would, if torchrun's variables may have caused an error, or undo that."""
         if self._is_managed or self._plan.needs_rank or isinstance(error, UserError):
             return
         if self._plan.hides_rank:
-            if names_torchrun_variable(error):
+            if self._plan.has_trained_with_rank or (error and names_torchrun_variable(error)):
                 self._start_anew(LoopPlan(needs_rank=True))
-        elif self._lookups.may_be_misled and not imports_outlast():
+        elif error and self._lookups.may_be_misled and not imports_outlast():
             message = f"outlast: the script has looked for torchrun's variables, and has failed: {first_line(error)}"
             logger.info(StartupNotice("found_loops", message))
             self._start_anew(LoopPlan(hides_rank=True))
 
-    def _on_spawned_ranks(self, count: int) -> None:
-        """Start again with launched ranks in place of the script's children, if this launch can choose their number."""
-        is_on_one_host = launch_context.plan.has_single_launcher and not self._plan.obstacle
-        if not is_on_one_host or launch_context.has_begun or (imports_outlast() and not self._is_forced):
+    def _try_without_rank(self) -> None:
+        """Start again as plain `python` would, if only torchrun's variables have made the script a rank.
+
+        Without them, it may spawn a rank for each GPU instead, and so train with another batch.
+        """
+        plan = self._plan
+        origins = launch_context.plan.origins
+        has_named_ranks = any(origins[key].is_explicit for key in origins.keys() & {"ranks_per_group", "data_parallel"})
+        is_undecided = not (plan.hides_rank or plan.needs_rank or has_named_ranks)
+        if is_undecided and self._lookups.may_be_misled and dist.is_initialized():
+            message = "outlast: the script has looked for torchrun's variables, and has made a process group"
+            logger.info(StartupNotice("found_loops", message))
+            self._start_anew(LoopPlan(hides_rank=True, has_trained_with_rank=True))
+
+    def _on_spawned_ranks(self, count: int, is_long: bool) -> None:
+        """Start again with launched ranks in place of the script's children, or else reject their long training."""
+        if imports_outlast() and not self._is_forced:
             return
-        logger.info(StartupNotice("found_loops", f"outlast: the script spawns {pluralize(count, 'rank')}"))
-        self._start_again(replace(self._plan, spawned_ranks=count, hides_rank=False, seeds_each_rank=True))
+        found = f"the script spawns {pluralize(count, 'rank')}"
+        if launch_context.plan.disks:
+            reject(f"{found}, but that {ONE_HOST_REMEDY}")
+        obstacle = self._plan.obstacle
+        if launch_context.has_begun or count in self._plan.abandoned_spawns:
+            obstacle = "also trains in its parent or on another number of ranks: launch each training separately"
+        if obstacle and is_long:
+            reject(f"{found}, but {obstacle}. {OWN_RESUME_REMEDY}")
+        if obstacle:
+            return
+        logger.info(StartupNotice("found_loops", f"outlast: {found}"))
+        self._start_with_spawned_ranks(count)
+
+    def _start_with_spawned_ranks(self, count: int) -> NoReturn:
+        abandoned = (*self._plan.abandoned_spawns, self._plan.spawned_ranks)
+        plan = replace(self._plan, spawned_ranks=count, abandoned_spawns=tuple(filter(None, abandoned)))
+        self._start_again(replace(plan, hides_rank=False, seeds_each_rank=True))
 
     def _reject_captured_step(self, *_: object) -> None:
         """Reject a step in a CUDA graph. A replay calls no hook, and changes tensors without counting versions."""
@@ -166,6 +195,10 @@ class OwnLoops:
                 "makes its optimizer steps in no `for` or `while` loop that outlast can resume: expected one that is "
                 "in a source file"
             )
+        elif launch_context.is_spawning_parent:
+            if not launch_context.has_begun:  # the children have only prepared something
+                self._start_with_spawned_ranks(0)
+            self._on_unresumable_update(f"trains in {update.loops[-1]} besides the ranks that it spawns")
         elif self._probes:
             if update.nest not in self._plan.nests:  # the runtime has asked already if it knows the loops
                 self._probes.before_training()
@@ -179,6 +212,7 @@ class OwnLoops:
         """Start again with some loops, or if that is impossible, reject them unless they turn out to be a warm-up."""
         obstacle = self._plan.obstacle or _describe_obstacle(update.loops)
         if not obstacle:
+            self._try_without_rank()
             self._add_nest(update)
         self._num_steps += 1
         why = f"trains in its own loop, {update.loops[-1]}, but {obstacle}"

@@ -62,8 +62,8 @@ class ChildListener(Protocol):
         """Note that a child creates a process group."""
         ...
 
-    def on_step(self) -> None:
-        """Note that a child makes an optimizer step."""
+    def on_step(self, is_long: bool) -> None:
+        """Note that a child makes an optimizer step, and whether it has trained for longer than a warm-up."""
         ...
 
 
@@ -129,7 +129,7 @@ def _serve(listener: socket.socket, may_warm_up: Callable[[], bool], children: C
                 peer.send(b".")
                 continue
             if evidence in ("child", "long", "framework"):
-                children.on_step()
+                children.on_step(is_long=evidence == "long")
             is_training = evidence == "run" or (evidence == "framework" and not may_warm_up())
             context = sys.modules[_CONTEXT_MODULE].launch_context
             is_training |= evidence == "long" and context.plan.loops is not None and not may_warm_up()
@@ -137,12 +137,12 @@ def _serve(listener: socket.socket, may_warm_up: Callable[[], bool], children: C
                 reject(message if evidence == "run" else f"{message}. {OWN_RESUME_REMEDY}")
             if evidence == "child":
                 context.why_unmanaged = message.removeprefix("the program ")
-            if not _has_run():
+            if not (_has_run() or context.is_only_group):
                 warning = (
                     "warning: the script made an optimizer step outside outlast.run, so each group trains its own "
-                    f"model. Unless this is a warm-up, {_WRAP}, in the launched process; --ranks-per-group replaces "
-                    "torch.multiprocessing.spawn. A script that imports outlast must call survive on its trainer "
-                    "itself"
+                    f"model. Unless this is a warm-up, {_WRAP}, in the launched process. A script that imports "
+                    "outlast must call survive on its trainer itself, and use --ranks-per-group instead of "
+                    "torch.multiprocessing.spawn"
                 )
                 logger.warning(StartupNotice("plain_loop", warning))
             peer.send(b".")
