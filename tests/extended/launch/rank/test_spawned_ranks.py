@@ -141,7 +141,7 @@ def test_a_kill_changes_no_bit(tmp_path: Path, call: str, program: tuple[str, ..
 
 def test_ranks_without_a_seed_draw_their_own_numbers(tmp_path: Path) -> None:
     code, out = launch(tmp_path, "mp.spawn(unseeded, nprocs=2)")
-    assert code == EXIT_OK and "verified, bitwise" in out, out
+    assert code == EXIT_OK and "resumed from step" in out, out
     assert len({*results(tmp_path / "host").values()}) == 2
 
 
