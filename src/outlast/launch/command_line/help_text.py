@@ -25,23 +25,25 @@ _USAGE = """\
 usage: outlast launch SCRIPT.py [OPTIONS] [-- SCRIPT_ARGS]
        outlast launch -m MODULE [OPTIONS] [-- SCRIPT_ARGS]
 
-Run a training script, and restart it from a checkpoint or a peer if it fails.
-A script needs no changes. For several groups, its own loop needs `outlast.run`.
-Without a script, run the built-in trainer."""
+Run a training script unchanged, and resume it after a failure or a preemption.
+To continue a run, repeat its command. See `outlast docs getting-started`."""
 _SUMMARY = """\
-  --data-parallel N        compute what DDP computes on N ranks, despite faults
-  --groups N               replica groups on this host (default: 1, or enough)
-  --ranks-per-group N      processes in each group, one per GPU (default: 1)
-  --run-dir DIR            run directory; a run that it holds is resumed
-  --checkpoint.store URL   bucket to upload checkpoints to, and to resume from
-  --with-others            join other hosts with the same store or --run-dir
+  --checkpoint.store URL   bucket for checkpoints and results, as s3://b/mine
+  --allow-change NAME      continue although this has changed, such as lr
   --preemption-notice NAME save and stop on a notice of aws, gcp or azure
-  --allow-change NAME      resume although this has changed, such as steps
   --alerts.to URL          where to send alerts when the run needs attention
-  --chaos SCHEDULE         faults to inject, such as "kill every 10s"
+  --run-dir DIR            local checkpoints and logs (default: in runs/)
 
-`outlast launch SCRIPT.py --help-all` lists all options of a script, and
-`outlast launch --help-all` adds the settings of the built-in trainer."""
+In place of torchrun (`outlast docs nodes`):
+  --nproc-per-node N       processes on each host, one per GPU
+  --nnodes N               number of hosts; run the same command on each
+
+Replica groups, which train on if one fails (`outlast docs concepts`):
+  --with-others            join other hosts with the same store or --run-dir
+  --groups N               copies of the script on this host
+  --data-parallel N        give the groups the batch of DDP on N ranks
+
+--help-all lists all options. Without a script, the built-in trainer runs."""
 _METAVARS = {
     "config": "FILE",
     "run_dir": "DIR",
@@ -56,7 +58,7 @@ _METAVARS = {
 }
 """What stands for an option's value in the help, where its type would say too little."""
 _TYPE_PLACEHOLDERS = {bool: "true|false", int: "N", float: "NUMBER", str: "TEXT"}
-_SET_BY_LAUNCHER = (
+SET_BY_LAUNCHER = (
     "job.run_dir",
     "parallelism.data_parallel_shard_degree",
     "fault_tolerance.enable",
@@ -83,7 +85,7 @@ def _format_all(settings: type[Settings]) -> str:
     lines += ["", "options:", *_launcher_option_lines()]
     lines += ["", "options of a script:", *_script_option_lines()]
     is_for_script = settings is Settings  # a trainer has a subclass
-    hidden_keys = (*IGNORED_SETTINGS, *_SET_BY_LAUNCHER) if is_for_script else ()
+    hidden_keys = (*IGNORED_SETTINGS, *SET_BY_LAUNCHER) if is_for_script else ()
     defaults = settings()
     for section in dataclasses.fields(settings):
         section_lines = _setting_lines(section.name, getattr(defaults, section.name), hidden_keys)

@@ -71,7 +71,7 @@ def test_help_fits_a_screen_and_has_ten_options_of_a_script(
     output = help_of(capsys, *program, "--help")
     assert output.count("\n") <= 24 and max(map(len, output.splitlines())) <= 80
     flags = re.findall(r"^  (--[\w.-]+)", output, re.MULTILINE)
-    assert len(flags) == 10 and flags[0] == "--data-parallel"
+    assert len(flags) == 10 and flags[0] == "--checkpoint.store"
     everything = help_of(capsys, "train.py", "--help-all")
     assert all(flag in everything for flag in flags)
 
