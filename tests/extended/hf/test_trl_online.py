@@ -213,7 +213,7 @@ def assert_identical(found: Path, expected: Path) -> None:
     history, wanted = (json.loads((run.parent / "history.json").read_text()) for run in (found, expected))
     assert history == wanted
     output = (found.parent / "out.txt").read_text()
-    assert "3 groups, 2 restarts" in output and not re.search("warning: .*outlast docs scripts", output), output
+    assert "3 groups, 2 restarts" in output and not re.search("warning: .*outlast docs s(cripts|tate)", output), output
 
 
 def heals(run: Path) -> set[int]:

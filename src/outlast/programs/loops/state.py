@@ -35,6 +35,7 @@ from outlast.programs.state.stateful_objects import StatefulObjects
 from outlast.programs.state.structure_changes import STRUCTURE, StructureChanges
 from outlast.programs.state.tracking.stored import KEY as TRACKED
 from outlast.programs.state.tracking.tracker import StateTracker
+from outlast.utils.messages.startup_notices import SEE_UNCHANGED_LOOP
 from outlast.utils.patching import assigned
 
 
@@ -89,6 +90,7 @@ class ScriptState:
         may_differ = is_allowed(FROZEN, engine.config.checkpoint.allow_change)
         objects.extra.may_differ = may_differ or engine.config.fault_tolerance.mixed_hardware
         self.tracker = StateTracker(objects, self.tensors, engine.log, engine.config.checkpoint.allow_change)
+        self.tracker.see_manual = SEE_UNCHANGED_LOOP
         self.deepspeed = DeepSpeedState(objects.model)
         scope = self.tracker.program.scope
         scope.filters = {**scope.filters, **tracker_filters(), **objects.fsdp1.tracker_filters()}

@@ -168,7 +168,7 @@ class StatefulObjects:
             for name, t in (module._parameters | module._buffers).items():
                 if t is not None and is_lazy(t):
                     raise UserError(
-                        f"outlast.run: {prefix}.{name} of {type(module).__name__} is uninitialized: expected a model "
+                        f"{prefix}.{name} of {type(module).__name__} is uninitialized: expected a model "
                         f"with its initial weights; run one forward pass before {remedies.training()}"
                     )
 

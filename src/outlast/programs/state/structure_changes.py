@@ -167,7 +167,7 @@ class StructureChanges:
             raise UserError(
                 f"the state being loaded was saved after {missing[0]}, a change that no checkpoint can hold and this "
                 f"process hasn't made; make the change before {remedies.training()} (for schedulers, use "
-                "SequentialLR) or repeat it above the microbatch loop, resume from an earlier step with load_step, or "
+                "SequentialLR) or repeat it at the start of a step, resume from an earlier step with load_step, or "
                 f"continue without the change with {remedies.allow_change([STRUCTURE])}"
             )
         stale = [change for change in self._stale if change in changes and change not in self._left_to_tracker]
@@ -175,8 +175,8 @@ class StructureChanges:
         if stale and not self._is_allowed:
             raise UserError(
                 f"in this process {stale[0]}, but the state that was loaded afterwards doesn't have that change; make "
-                f"such changes before {remedies.training()}, or derive them from the step number above the microbatch "
-                "loop"
+                f"such changes before {remedies.training()}, or derive them from the step number at the start of "
+                "a step"
             )
         earlier = {change.partition(" (")[0] for change in self._previous if change not in self._left_to_tracker}
         lasting = [subject for change in changes if (subject := change.partition(" (")[0]) in earlier]
@@ -184,7 +184,7 @@ class StructureChanges:
             self._has_warned = True
             self.log(
                 f"warning: {lasting[0]} during the run, a change that no checkpoint can hold. Resuming or recovering "
-                "from a peer will fail unless the script repeats the change above the microbatch loop; preferably "
+                "from a peer will fail unless the script repeats the change at the start of a step; preferably "
                 f"make it before {remedies.training()}"
             )
         schedulers = {*self._new_schedulers()}  # the tracker names one that it can't store

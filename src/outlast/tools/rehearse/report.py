@@ -17,7 +17,7 @@ from outlast.tools.rehearse.request import CLOCK, MARK, MESSAGE, STATE, VICTIM, 
 from outlast.tools.rehearse.verdict import Events, Verdict, differing_variables, find_faults, select
 from outlast.utils.messages.formatting import pluralize
 from outlast.utils.messages.log import split_label
-from outlast.utils.messages.startup_notices import SEE_STATE, NoticeCode
+from outlast.utils.messages.startup_notices import SEE_STATE, SEE_UNCHANGED_LOOP, NoticeCode
 
 _WIDTH = 110
 _INDENT = 11
@@ -101,7 +101,7 @@ def _sort_messages(observed: Events) -> tuple[list[str], list[str]]:
         code = event.get("notice_code")
         is_warning = (event["is_warning"] or code == "tracking_problem") and label != "notice"
         if (is_warning or label == "notice" or code) and code not in _COVERED:
-            (warnings if is_warning else notices)[text.removesuffix(SEE_STATE)] = None
+            (warnings if is_warning else notices)[text.removesuffix(SEE_STATE).removesuffix(SEE_UNCHANGED_LOOP)] = None
     return [*warnings], [*notices]
 
 

@@ -7,6 +7,7 @@ from typing import Any, Literal
 from outlast.audit import audit, compare
 from outlast.tools.rehearse.file_comparison import FileComparison
 from outlast.tools.rehearse.request import MARK, STATE, VICTIM
+from outlast.utils.messages.startup_notices import SEE_STATE, SEE_UNCHANGED_LOOP
 
 Events = Sequence[Mapping[str, Any]]
 _UNSEEDED = (
@@ -21,7 +22,7 @@ _OWN_LOOPS = "They are also those of the plain script. The faults were a kill, a
 _FLOAT = "float accumulation has no fixed order here; use --data-parallel or exact accumulation"
 _UNSAVED = (
     "A restarted process lacks some state; see any warnings below. Keep it as plain values or tensors in a variable or "
-    "an attribute of your script, or derive it from the step number; see `outlast docs scripts`"
+    "an attribute of your script, or derive it from the step number"
 )
 
 
@@ -142,7 +143,7 @@ def judge(plain: Events, disturbed: Events, failure: str) -> Verdict:
         step, names = found
         variables = [name for name, since in differing_variables(plain, disturbed).items() if since <= step]
         is_after_fault = any(e["step"] <= step for e in select(disturbed, "heal") + select(disturbed, "checkpoint"))
-        remedy = caveat or (_UNSAVED if is_after_fault else _UNSEEDED)
+        remedy = caveat or (_UNSAVED + SEE_STATE if is_after_fault else _UNSEEDED)
         return Verdict("different", step, (*variables, *names), remedy)
     if failure:
         return Verdict("failed", steps + 1, reason=f"{'With' if disturbed else 'Even without'} faults: {failure}")
@@ -168,7 +169,7 @@ def judge_own_loops(plain: Events, slow: Events, disturbed: Events, failure: str
     steps = [event["step"] for event in select(disturbed, MARK) if event["t"] > start["t"]]
     reached = max([start["step"], *steps])
     if not all(steps):
-        return Verdict("different", reached + 1, ("the weights or the loss",), _UNSAVED)
+        return Verdict("different", reached + 1, ("the weights or the loss",), _UNSAVED + SEE_UNCHANGED_LOOP)
     if failure:
         return Verdict("failed", reached + 1, reason=f"With faults: {failure}")
     num_kills = len(select(disturbed, "died", code=-9))

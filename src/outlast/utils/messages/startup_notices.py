@@ -50,7 +50,8 @@ NoticeCode = Literal[
     "unused_seed",
     "whole_shares",
 ]
-SEE_STATE = "; see `outlast docs scripts`"
+SEE_STATE = "; see `outlast docs state`"
+SEE_UNCHANGED_LOOP = "; see `outlast docs any-script`"
 """The end of each line about tracked values."""
 _ONLY_IN_LOG: tuple[NoticeCode, ...] = ("saved_values",)
 """The notices that describe a healthy run in detail. The launcher writes them only to the log file."""

@@ -1,5 +1,6 @@
 """What a launch does if its script has a value that can't be stored."""
 
+import re
 import shutil
 from pathlib import Path
 
@@ -41,7 +42,8 @@ def test_a_resume_returns_to_the_last_complete_checkpoint_and_its_files(tmp_path
     code, out = launch(tmp_path, *options)
     assert code == EXIT_STOPPED and out.count("warning") == 1 and "A restart returns to step 8" in out, out
     assert "also saving" not in out
-    assert any("also saving" in log.read_text() for log in (tmp_path / "host" / "run" / "logs").rglob("*.log"))
+    logs = "".join(log.read_text() for log in (tmp_path / "host" / "run" / "logs").rglob("*.log"))
+    assert re.search("also saving .*; see `outlast docs any-script`", logs), logs
     if host == "new":
         shutil.rmtree(tmp_path / "host")
     code, out = launch(tmp_path, *options, host=host)

@@ -102,6 +102,7 @@ class StateTracker:
         restores_itself: Whether a loaded state is restored when a step opens, and not by the front end.
         hint: Advice for a failure in the first two steps after values were restored.
         num_commits: How many updates this process has made.
+        see_manual: The end of each reported line, which names the page for this kind of program.
     """
 
     loaded: TrackedState | None = None
@@ -109,6 +110,7 @@ class StateTracker:
     restores_itself = True
     hint = ""
     num_commits = 0
+    see_manual = SEE_STATE
 
     def __init__(
         self,
@@ -182,7 +184,7 @@ class StateTracker:
         """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
         if new := [name for name in names if (text, summarize([name])) not in self._reported]:
             self._reported |= {(text, summarize([name])) for name in new}
-            self._log(StartupNotice(code, text.replace("{}", summarize(new)) + SEE_STATE))
+            self._log(StartupNotice(code, text.replace("{}", summarize(new)) + self.see_manual))
 
     def check_optimizer(self, optimizer: Optimizer) -> None:
         """Count an optimizer outside the training state as lost if it has made several steps, and isn't tracked."""
