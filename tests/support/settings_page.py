@@ -14,21 +14,21 @@ from typing import Any, Literal
 from outlast.config.field_metadata import union_members
 from outlast.config.sources.script_settings import IGNORED_SETTINGS
 from outlast.config.toml_writer import field_descriptions, toml_value
+from outlast.launch.command_line.help_text import SET_BY_LAUNCHER
 from outlast.trainer.config.sections import Config
 
+_OMITTED = (*IGNORED_SETTINGS, *SET_BY_LAUNCHER)
 _HEAD = """# Settings
 
-Every setting is a TOML key in its section, and a flag of the same name: `steps` in `[training]` is
-`--training.steps=500`. [Flags override the file](operations.md#which-value-wins).
-`outlast config FILE` validates a file or a run directory, and with
-`--print` shows all of its settings with their descriptions.
+These are the settings of a script's launch. `outlast config --print` also shows those that the launcher sets itself,
+and those that only the built-in trainer has, such as its model, data and optimizer.
+
+Every setting is a TOML key in its section, and a flag of the same name: `interval` in `[checkpoint]` is
+`--checkpoint.interval=500`. [Flags override the file](operations.md#which-value-wins).
 
 The **fingerprint** column marks the settings that affect the trained weights. All replica groups of a run must agree
 on them, and resuming with a different value is rejected unless `checkpoint.allow_change` lists the setting.
-A script's fingerprint also has `training.threads`, and [entries of its own](scripts.md#resume-with-a-changed-script).
-
-This page is generated from the docstrings of the settings by
-`python tests/support/settings_page.py docs/reference/config.md`.
+A script's fingerprint also has `training.threads`, and [entries of its own](state.md#the-fingerprint).
 """
 
 
@@ -38,13 +38,14 @@ def render_reference() -> str:
     out = [_HEAD]
     for section in dataclasses.fields(default):
         part = getattr(default, section.name)
+        fields = [f for f in dataclasses.fields(part) if f"{section.name}.{f.name}" not in _OMITTED]
+        if not fields:
+            continue
         hints = typing.get_type_hints(type(part))
         descriptions = field_descriptions(type(part))
         out += [f"## [{section.name}]", "", inspect.getdoc(type(part)) or "", ""]
-        if scope := _describe_scope(section.name, [f.name for f in dataclasses.fields(part)]):
-            out += [scope, ""]
         out += ["| setting | values | default | fingerprint | description |", "|---|---|---|---|---|"]
-        for f in dataclasses.fields(part):
+        for f in fields:
             value = getattr(part, f.name)
             shown = "" if value is None else f"`{toml_value(value)}`"
             fingerprinted = "yes" if f.metadata.get("trajectory") else ""
@@ -52,14 +53,6 @@ def render_reference() -> str:
             out.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
         out.append("")
     return "\n".join(out)
-
-
-def _describe_scope(section: str, keys: Sequence[str]) -> str:
-    """Return a sentence that says which of a section's settings a script ignores, or "" if there are none."""
-    ignored = [f"`{key}`" for key in keys if f"{section}.{key}" in IGNORED_SETTINGS]
-    if len(ignored) == len(keys):
-        return "Only the built-in trainer uses this section."
-    return f"Only the built-in trainer uses {', '.join(ignored)}." if ignored else ""
 
 
 def _describe_type(kind: Any) -> str:
