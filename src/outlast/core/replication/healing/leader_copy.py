@@ -1,7 +1,8 @@
 """Copying the leader's state to the groups whose hardware has rounded an update differently.
 
 One group's result counts for the entire state. Parts from several groups might not fit together, as with an optimizer's
-eigenvectors, whose signs depend on rounding.
+eigenvectors, whose signs depend on rounding. A joiner would also round replayed updates differently, so it replays
+none, and the other groups wait until it has their state.
 """
 
 from collections.abc import Mapping
