@@ -9,19 +9,20 @@ nav:
   - Home: index.md
   - Guides:
       - guides/getting-started.md
-      - guides/concepts.md
-      - guides/spot.md
       - guides/any-script.md
+      - guides/launch.md
+      - guides/watching.md
+      - guides/nodes.md
+      - guides/concepts.md
+      - guides/machines.md
+      - guides/gpus.md
+      - guides/spot.md
       - guides/own-loop.md
       - guides/recipes.md
       - guides/huggingface.md
       - guides/lightning.md
       - guides/torchtitan.md
       - guides/trainer.md
-      - guides/launch.md
-      - guides/watching.md
-      - guides/gpus.md
-      - guides/machines.md
       - guides/semi-sync.md
   - Reference:
       - reference/supported.md
@@ -29,8 +30,9 @@ nav:
       - reference/api.md
       - reference/cli.md
       - reference/config.md
-      - reference/scripts.md
+      - reference/state.md
       - reference/files.md
+      - reference/scripts.md
       - reference/frameworks.md
       - reference/ddp.md
       - reference/operations.md

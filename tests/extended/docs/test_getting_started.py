@@ -1,4 +1,4 @@
-"""The runs of docs/guides/getting-started.md and docs/guides/own-loop.md match plain PyTorch, also through a kill."""
+"""The runs of docs/guides/getting-started.md, concepts.md and own-loop.md match plain PyTorch, also through a kill."""
 
 import os
 from pathlib import Path
@@ -9,6 +9,8 @@ from cases import in_full
 from forked import Forked
 from manual import code_block, command
 from runs import Shell, end_all
+
+from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 
 PREAMBLE = """\
 import copy
@@ -47,6 +49,20 @@ for epoch in range(10):
 """
 """The script that docs/guides/own-loop.md converts."""
 SAVE_MODEL = 'torch.save(model.state_dict(), "model.pt")\n'
+STOPPED_EPOCHS = f"""\
+import os, signal, sys
+
+rate = float(sys.argv[2])
+optimizer = torch.optim.AdamW(model.parameters(), lr=rate)
+for epoch in range(10):
+    for x, y in loader:
+        optimizer.zero_grad()
+        F.cross_entropy(model(x), y).backward()
+        optimizer.step()
+    if epoch == 3 and rate == 0.01:
+        os.kill(os.getpid(), signal.SIGTERM)
+{SAVE_MODEL}"""
+"""Takes `--lr RATE`, and is preempted while it has the guide's first rate."""
 KILL = '--chaos "kill all at step 20"'
 
 
@@ -64,11 +80,16 @@ def python(directory: Path) -> Path:
     return directory
 
 
-def shell(directory: Path, line: str) -> str:
-    """Run a command in a directory, and return its output."""
+def guide_command(marker: str, directory: Path) -> str:
+    """Return a command of the guide for one GPU, with a directory as its bucket."""
+    return command("getting-started", marker).replace("s3://bucket", str(directory))
+
+
+def shell(directory: Path, line: str, code: int = 0) -> str:
+    """Run a command in a directory, check its exit code, and return its output."""
     process = Shell(directory / f"{line.split()[1]}.out", line, directory)
     try:
-        assert process.end() == 0, f"{line}\n{process.output()}"
+        assert process.end() == code, f"{line}\n{process.output()}"
     finally:
         end_all()
     return process.output()
@@ -84,17 +105,28 @@ def test_tutorial_resumes_an_unchanged_script(tmp_path: Path) -> None:
     report = shell(launched, command("getting-started", "outlast rehearse"))
     assert code_block("getting-started", "IDENTICAL") in report and "lr_scheduler" not in report
 
-    output = shell(launched, f"{command('getting-started', '--run-dir runs/first')} --checkpoint.interval=5 {KILL}")
+    launch = guide_command("outlast launch", tmp_path).replace(" -- ", f" --checkpoint.interval=5 {KILL} -- ")
+    output = shell(launched, launch)
     assert "killed by SIGKILL" in output and "resumed from step" in output
     torch.testing.assert_close(torch.load(launched / "model.pt"), torch.load(plain / "model.pt"), rtol=0, atol=0)
+
+
+def test_tutorial_changes_the_rate_on_a_new_machine_and_downloads_the_model(tmp_path: Path) -> None:
+    first, second, laptop = (write(tmp_path / name, STOPPED_EPOCHS) for name in ("first", "second", "laptop"))
+    shell(first, guide_command("outlast launch", tmp_path), EXIT_STOPPED)
+    assert "--allow-change lr" in shell(second, guide_command("mine -- --lr 0.001", tmp_path), EXIT_REFUSED)
+    assert "resumed from step" in shell(second, guide_command("--allow-change lr --", tmp_path))
+    for name in ("status", "logs", "download"):
+        shell(laptop, guide_command(f"outlast {name}", tmp_path))
+    torch.testing.assert_close(torch.load(laptop / "result/model.pt"), torch.load(second / "model.pt"), rtol=0, atol=0)
 
 
 def test_tutorial_doubles_the_batch_on_two_groups(tmp_path: Path) -> None:
     plain = python(write(tmp_path / "plain", PLAIN_EPOCHS + SAVE_MODEL, batch_size=16))
     ported = write(tmp_path / "ported", f"{code_block('own-loop', 'best_weights')}    {SAVE_MODEL}")
-    launch = command("getting-started", "--data-parallel 2").replace("kill every 30s", "kill g0 at step 5")
+    launch = command("concepts", "--data-parallel 2").replace("kill every 30s", "kill g0 at step 5")
     assert "killed by SIGKILL" in shell(ported, launch)
-    shell(ported, command("getting-started", "outlast audit"))
+    shell(ported, command("concepts", "outlast audit"))
     torch.testing.assert_close(torch.load(ported / "model.pt"), torch.load(plain / "model.pt"))
 
 

@@ -24,6 +24,45 @@ addresses = {"hostname": "127.0.0.1", "store_addr": "127.0.0.1", "store_port": s
 torchft.Manager = functools.partial(torchft.Manager, **addresses)
 """
 """Stands in for torchrun's store, and keeps torchft from announcing this host's name."""
+DILOCO_ORIGINAL = """\
+import torch
+import torch.nn.functional as F
+import os
+import torchft
+from torchft.local_sgd import DiLoCo
+
+torch.manual_seed(0)
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+
+def get_batch(number):
+    x = torch.randn(16, 8, generator=torch.Generator().manual_seed(number))
+    return x, x.sum(1, keepdim=True)
+
+def load_state_dict(state):
+    model.load_state_dict(state["model"])
+    optimizer.load_state_dict(state["optimizer"])
+
+def state_dict():
+    return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+
+group = int(os.environ["REPLICA_GROUP_ID"])
+manager = torchft.Manager(
+    torchft.ProcessGroupGloo(), load_state_dict, state_dict, min_replica_size=2, replica_id=str(group), init_sync=False,
+    use_async_quorum=False,
+)
+outer_optimizer = torch.optim.SGD(model.parameters(), 0.7, momentum=0.9, nesterov=True)
+with DiLoCo(manager, [model], optimizer, outer_optimizer, sync_every=4):
+    while (completed := manager.current_step()) < 3:
+        for inner_step in range(4):
+            optimizer.zero_grad()
+            x, y = get_batch(8 * completed + 4 * group + inner_step)
+            F.mse_loss(model(x), y).backward()
+            optimizer.step()
+if manager.participating_rank() == 0:
+    torch.save(model.state_dict(), "model.pt")
+"""
+"""The page's DDP loop with DiLoCo. The page says that both have the same port."""
 
 
 def write_script(directory: Path, marker: str, omitted: str, prefix: str = "") -> None:
@@ -60,8 +99,10 @@ def train_with_torchft(directory: Path) -> None:
 @pytest.mark.parametrize("name", ["ddp", "diloco"])
 def test_a_port_has_the_weights_of_its_original(tmp_path: Path, name: str) -> None:
     original, port = tmp_path / "original", tmp_path / "port"
-    write_script(original, f'"runs/{name}"', omitted="+", prefix=ON_LOOPBACK)
-    write_script(port, f'"runs/{name}"', omitted="-")
+    write_script(original, '"runs/ddp"', omitted="+", prefix=ON_LOOPBACK)
+    if name == "diloco":
+        (original / "train.py").write_text(ON_LOOPBACK + DILOCO_ORIGINAL)
+    write_script(port, '"runs/ddp"', omitted="-")
     train_with_torchft(original)
     done = outlast(*shlex.split(command("torchtitan", f"--run-dir runs/{name}"))[1:], "--page=off", cwd=port)
     assert done.returncode == 0, done.stdout + done.stderr
