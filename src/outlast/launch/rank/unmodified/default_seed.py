@@ -82,7 +82,7 @@ class RandomSeeds:
             if launch_context.has_begun and not (launch_context.is_between_trainings or launch_context.has_finished):
                 self._warn_once(
                     f"warning: {package}.{name}() picks a random seed during training, so groups and restarts draw "
-                    "different numbers after it. Remove the call, because outlast already seeds each microbatch"
+                    "different numbers after it. Remove the call"
                 )
                 return original(*args, **kwargs)
             return set_seed(self._next_seed(package))
