@@ -114,8 +114,8 @@ def test_tutorial_resumes_an_unchanged_script(tmp_path: Path) -> None:
 def test_tutorial_changes_the_rate_on_a_new_machine_and_downloads_the_model(tmp_path: Path) -> None:
     first, second, laptop = (write(tmp_path / name, STOPPED_EPOCHS) for name in ("first", "second", "laptop"))
     shell(first, guide_command("outlast launch", tmp_path), EXIT_STOPPED)
-    assert "--allow-change lr" in shell(second, guide_command("mine -- --lr 0.001", tmp_path), EXIT_REFUSED)
-    assert "resumed from step" in shell(second, guide_command("--allow-change lr --", tmp_path))
+    assert "--allow-change AdamW.lr" in shell(second, guide_command("mine -- --lr 0.001", tmp_path), EXIT_REFUSED)
+    assert "resumed from step" in shell(second, guide_command("--allow-change AdamW.lr --", tmp_path))
     for name in ("status", "logs", "download"):
         shell(laptop, guide_command(f"outlast {name}", tmp_path))
     torch.testing.assert_close(torch.load(laptop / "result/model.pt"), torch.load(second / "model.pt"), rtol=0, atol=0)
