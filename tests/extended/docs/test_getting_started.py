@@ -52,6 +52,7 @@ SAVE_MODEL = 'torch.save(model.state_dict(), "model.pt")\n'
 STOPPED_EPOCHS = f"""\
 import os, signal, sys
 
+del optimizer, scheduler
 rate = float(sys.argv[2])
 optimizer = torch.optim.AdamW(model.parameters(), lr=rate)
 for epoch in range(10):
