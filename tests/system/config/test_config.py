@@ -54,7 +54,7 @@ TORCH_FREE_MODULES += ["core.events", "core.store", "core.run_dir", "programs.re
 TORCH_FREE_MODULES += ["trainer.config", "trainer.commands.launch", "trainer.commands.demo", "tools.plot"]
 RANK_MODULES = [
     f"outlast.launch.rank.{name}"
-    for name in ("host_resources", "rank_setup", "script_rank", "standalone", "unmodified")
+    for name in ("host_resources", "rank_setup", "script_rank", "spawned", "standalone", "unmodified")
 ]
 
 

@@ -66,7 +66,8 @@ class RunView:
             out = {"name": self.run.run_dir.name, "version": self.run.version, "read": self.run.fraction_read}
             out |= build_charts(state, step_range, now) | {"now": self._status(now)}
             edges = out["lanes"]["edges"] or [0.0]
-            disruptions = [d for d in state.disruptions if edges[0] <= d.t <= edges[-1]]
+            # The edges are rounded, and a failed run's last one is the time of its failure.
+            disruptions = [d for d in state.disruptions if edges[0] <= round(d.t, 3) <= edges[-1]]
             steps = state.steps
             newest = [(d, steps.time_before(d.t, 3), _recovered_at(state, d)) for d in disruptions[-MAX_INCIDENTS:]]
             others = [*_unexplained_stalls(state), *_nonfinite_losses(state, out["now"]["step"])]

@@ -28,9 +28,10 @@ def test_a_run_name_reaches_the_chart_library_as_text(tmp_path: Path) -> None:
 
 
 PRINT_TRACE_NAMES = """
+const element = () => ({ style: {}, setAttribute() {}, prepend() {}, replaceChildren() {} });
 Object.assign(globalThis, {
   matchMedia: () => ({ matches: false }), getComputedStyle: () => ({ getPropertyValue: () => "#000000" }),
-  document: { documentElement: {}, getElementById: () => ({ setAttribute() {} }) },
+  document: { documentElement: {}, getElementById: element, createElement: element },
   Plotly: { react: (node, traces) => traces.forEach((trace) => console.log(trace.name)) },
 });
 (await import("./figures.js")).curves(view, [{ name: "<b>other&lt;", color: "#ff0000", view }]);

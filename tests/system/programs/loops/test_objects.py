@@ -35,7 +35,7 @@ PROGRAMS = {
     nodes = []""",
         "loss": """
             nodes.append(Node())
-            loss = loss * sum(node.child.parent().value for node in nodes)""",
+            loss = loss * sum(node.child.parent().value for node in nodes) / len(nodes)""",
     },
     "a cache whose keys have the addresses of arrays": {
         "setup": """

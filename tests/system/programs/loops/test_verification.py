@@ -163,7 +163,7 @@ def test_another_number_of_workers_excuses_the_batches(tmp_path: Path) -> None:
 def test_a_record_of_the_previous_release_is_compared(tmp_path: Path) -> None:
     script = killed(tmp_path, EPOCHS)
     file = script.run_dir / "next_losses.json"
-    ((checkpoint_id, entry),) = json.loads(file.read_text()).items()
+    *_, (checkpoint_id, entry) = json.loads(file.read_text()).items()  # the first epoch's end has one too
     fields = ("losses", "rates", "weights", "epsilon")
     steps = [{"batches": "1f"} | {name: each["ranks"][0][name] for name in fields} for each in entry["records"]]
     file.write_text(json.dumps({checkpoint_id: {"platform": entry["records"][0]["platform"], "steps": steps}}))

@@ -19,8 +19,7 @@ import xxhash
 from outlast.config.context.launch_context import launch_context
 from outlast.core.gradients.numerics.rng import seed_all
 from outlast.launch.rank.spawned.process_state import ProcessState
-from outlast.programs.state.tracking.objects import Scope
-from outlast.programs.state.tracking.snapshot import COMPLETE, Snapshot
+from outlast.programs.effects.module_values import ModuleValues
 from outlast.utils.code_events import watch_code
 from outlast.utils.user_program import call_as_program
 
@@ -29,7 +28,7 @@ class _GuardState(NamedTuple):
     """The process and the user's global values, when the script has reached `if __name__ == "__main__"`."""
 
     process: ProcessState
-    values: Snapshot
+    values: ModuleValues
 
 
 class TopLevel:
@@ -62,16 +61,16 @@ class TopLevel:
         parent = ProcessState()
         at_guard, self._at_guard = self._at_guard, None
         parent_values = None
-        if at_guard and _has_only_new_variables(at_guard.values):
-            parent_values = Snapshot(at_guard.values.roots, Scope())
-            _undo_changes(at_guard.values)
+        if at_guard and at_guard.values.has_only_new_variables():
+            parent_values = ModuleValues(at_guard.process.modules)
+            at_guard.values.restore()
             at_guard.process.restore()
             self._num_calls += 1
         else:
             self.run_anew({key: value for key, value in preparation.items() if key.startswith("init_main_")})
         yield
         if parent_values:
-            _undo_changes(parent_values)
+            parent_values.restore()
         parent.restore()
 
     def _on_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
@@ -89,9 +88,7 @@ class TopLevel:
         if frame.f_lineno == self._guard_line:
             watch_code(frame.f_code, {})
             process = ProcessState()
-            values = Snapshot({name: vars(module) for name, module in process.modules.items()}, Scope(), COMPLETE)
-            values.compare_completely()
-            self._at_guard = _GuardState(process, values)
+            self._at_guard = _GuardState(process, ModuleValues(process.modules))
 
 
 def _line_of_guard(tree: ast.Module) -> int:
@@ -102,13 +99,3 @@ def _line_of_guard(tree: ast.Module) -> int:
             return test.lineno
         case _:
             return 0
-
-
-def _has_only_new_variables(values: Snapshot) -> bool:
-    values.compare_completely()
-    return all(change.is_new_variable for change in values.changes())
-
-
-def _undo_changes(values: Snapshot) -> None:
-    for change in values.changes():
-        change.undo()
