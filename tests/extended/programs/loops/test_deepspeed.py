@@ -164,7 +164,7 @@ for epoch in range(3):
     for i, x in enumerate(loader):
         engine.backward(loss_of(x))
         engine.step()
-        fault((epoch, i) == (2, 1))
+        fault((epoch, i) == (2, 3))
     sizes = [p.ds_numel for p in model.parameters()]
     for p in model.parameters():
         pass
@@ -173,7 +173,10 @@ finish_with()
 
 
 def test_a_script_for_deepspeeds_launcher_with_the_engines_own_loader_and_optimizer(tmp_path: Path) -> None:
-    check_resume(tmp_path, AS_IN_TUTORIAL, config_of(3), script_args=["--local_rank=${local_rank}"])
+    """That loader holds the generator of its pass, which the loop's header makes again."""
+    check_resume(
+        tmp_path, AS_IN_TUTORIAL, config_of(3), "--survive=untracked=loader", script_args=["--local_rank=${local_rank}"]
+    )
 
 
 NATIVE_ADAM = """
@@ -226,7 +229,7 @@ for epoch in range(3):
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
-        fault((epoch, i) == (2, 1))
+        fault((epoch, i) == (2, 3))
 finish_with(scheduler.get_last_lr())
 """
 
