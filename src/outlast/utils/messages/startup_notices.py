@@ -51,8 +51,9 @@ NoticeCode = Literal[
     "whole_shares",
 ]
 SEE_STATE = "; see `outlast docs state`"
-SEE_UNCHANGED_LOOP = "; see `outlast docs any-script`"
 """The end of each line about tracked values."""
+SEE_UNCHANGED_LOOP = "; see `outlast docs any-script`"
+"""The same for an unchanged loop."""
 _ONLY_IN_LOG: tuple[NoticeCode, ...] = ("saved_values",)
 """The notices that describe a healthy run in detail. The launcher writes them only to the log file."""
 _ANNOUNCEMENT = "\0outlast-notice:"
