@@ -191,8 +191,10 @@ class LoopWatcher:
             self._loop.log("the script trains in the parent of those ranks, so starting again with its own children")
         elif self.plan and plan.spawned_ranks != self.plan.spawned_ranks:
             self._loop.log(f"starting again with {pluralize(options.ranks, 'rank')} in place of the script's children")
-        elif plan.needs_rank:
-            self._loop.log("the script needs those variables after all, so starting it again with them")
+        elif self.plan and self.plan.has_trained_with_rank and plan.needs_rank:
+            self._loop.log("the script spawns no ranks without those variables, so starting it again with them")
+        elif plan.needs_rank and not plan.nests:
+            self._loop.log("those variables weren't the cause, so starting the script again with them")
         elif not plan.nests:
             self._loop.log("starting the script again without those variables, as `python` would")
         elif (options.groups, options.ranks) != (self._pool.options.groups, self._pool.options.ranks):

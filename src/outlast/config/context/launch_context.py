@@ -19,7 +19,6 @@ from outlast.config.sources.run_arguments import argument_candidates
 from outlast.config.store_urls import training_location
 from outlast.errors import ConfigError
 from outlast.utils.batch_multiplier import data_parallel
-from outlast.utils.processes.rank_env import RankEnv
 
 
 def training_suffix(number: int) -> str:
@@ -71,6 +70,8 @@ class LaunchContext:
     on_several_devices: Callable[[int, bool], None] = lambda count, takes_all_gpus: None
     """Called with the number of devices of a trainer that has several, and with whether it has just taken all visible
     GPUs. It may not return."""
+    is_spawning_parent: bool = False
+    """Whether the script runs as the parent of several ranks, which take part only in its calls of `spawn`."""
     on_undividable: Callable[[], None] = lambda: None
     """Called before a trainer is rejected because groups couldn't share its steps. It may not return."""
     place_training: Callable[..., None] = lambda own_dir, is_custom_loop: None
@@ -202,11 +203,6 @@ class LaunchContext:
     def is_only_group(self) -> bool:
         """Whether this process's group has no peers, and expects none from other hosts."""
         return self.num_groups == 1 and not self.plan.has_unknown_groups
-
-    @property
-    def is_spawning_parent(self) -> bool:
-        """Whether the script runs as the parent of several ranks, which take part only in its calls of `spawn`."""
-        return RankEnv.from_env().size < self.plan.spawned_ranks
 
     @property
     def has_default_batch(self) -> bool:

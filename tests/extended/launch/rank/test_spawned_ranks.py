@@ -76,6 +76,12 @@ def with_flag(rank):
     alone(rank)
     report("flag", [*os.registered])
 
+def with_variable(rank):
+    alone(rank)
+    report("variable", SETTING)
+
+SETTING = os.environ.get("SETTING")
+
 torch.manual_seed(7)
 SHARED = torch.nn.Linear(4, 1)
 os.registered = [*getattr(os, "registered", ()), "once"]  # stands for a library's registry
@@ -119,6 +125,7 @@ def results(directory: Path) -> dict[str, str]:
         ("[mp.spawn(with_global_model, (n,)) for n in 'ab']; report('parent', SHARED.weight.tolist())", ()),
         ("SHARED.weight.data.add_(1); mp.spawn(with_global_model, ('a',))", ()),
         ("unrelated = build(3); mp.spawn(with_flag); report('parent', unrelated[0].weight.tolist())", ()),
+        ("os.environ['SETTING'] = 'set'; mp.spawn(with_variable)", ()),
         ("import helper; helper.SCALE = 2; mp.spawn(helper.work, nprocs=2); report('parent', helper.SCALE)", ()),
         ("together(0, 1) if 'RANK' in os.environ else mp.spawn(together, nprocs=2)", ()),
         ("mp.spawn(together, nprocs=2)", ("train.py", "--with-others", "--run-dir=run")),
@@ -128,7 +135,8 @@ def results(directory: Path) -> dict[str, str]:
     ids=[
         *("one child", "a module", "after other children", "only other children", "ranks that only prepare"),
         *("a probe on one rank", "a global model twice", "a global model of the parent", "one top level"),
-        *("an import under the guard", "also for torchrun", "in a pool", "Fabric", "Fabric with spawn"),
+        *("a variable for the top level", "an import under the guard", "also for torchrun", "in a pool"),
+        *("Fabric", "Fabric with spawn"),
     ],
 )
 def test_a_kill_changes_no_bit(tmp_path: Path, call: str, program: tuple[str, ...]) -> None:
@@ -156,5 +164,5 @@ def test_a_parent_that_sets_up_a_larger_job_is_rejected(tmp_path: Path) -> None:
 
 
 def test_a_script_that_insists_on_torchrun_gets_its_variables(tmp_path: Path) -> None:
-    code, out = launch(tmp_path, "together(0, 1) if 'RANK' in os.environ else sys.exit('use torchrun')")
-    assert code == EXIT_OK and "resumed from step" in out and "needs those variables after all" in out, out
+    code, out = launch(tmp_path, "together(0, 1) if 'RANK' in os.environ else sys.exit('use torchrun, not spawn')")
+    assert code == EXIT_OK and "resumed from step" in out and "spawns no ranks without those variables" in out, out

@@ -1,6 +1,7 @@
 """Finds out whether the children of a call to `torch.multiprocessing.spawn` are the script's ranks."""
 
 import functools
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -12,7 +13,8 @@ import torch.multiprocessing
 from outlast.config.context.launch_context import launch_context
 from outlast.config.context.loop_plan import LoopPlan
 from outlast.utils.patching import assigned, replaced
-from outlast.utils.processes.rank_env import RankEnv, pop_torchrun_variables
+from outlast.utils.processes.rank_env import RankEnv
+from outlast.utils.user_sources import imported_user_files
 
 
 @dataclass(frozen=True)
@@ -48,6 +50,12 @@ def intercepting_spawn(on_call: Callable[[SpawnCall, Callable[[], Any]], Any]) -
         yield
 
 
+def may_spawn() -> bool:
+    """Return whether the user's code names one of those functions at all. Only a start shows whether it calls one."""
+    sources = (file.read_bytes() for file in imported_user_files() if file.is_file())
+    return any(b"spawn" in source or b"start_processes" in source for source in sources)
+
+
 class SpawnWatcher:
     """Relates what this process's children report to the call that has started them.
 
@@ -67,10 +75,15 @@ class SpawnWatcher:
         """Start a call's real children, and wait for them if the script does."""
         self._has_process_group = False
         is_final = launch_context.has_begun or self._plan.obstacle or call.nprocs in self._plan.abandoned_spawns
+        hidden = dict[str, str]()
         if call.is_replaceable and is_final and RankEnv.from_env().size == 1:
-            pop_torchrun_variables()  # no ranks will take the place of these children, which need their own rendezvous
-        with assigned(self, "_call", call if call.is_replaceable else None):
-            return start_children()
+            # No ranks will take the place of these children, so they must be able to serve their own rendezvous.
+            hidden = {name: os.environ.pop(name) for name in os.environ.keys() & {"TORCHELASTIC_USE_AGENT_STORE"}}
+        try:
+            with assigned(self, "_call", call if call.is_replaceable else None):
+                return start_children()
+        finally:
+            os.environ.update(hidden)
 
     def on_rendezvous(self) -> None:
         """Note that a child creates a process group."""

@@ -87,6 +87,7 @@ class _SpawnedRanks:
         """Run the program. The other ranks end when it does."""
         self._peers = [*self._accept_peers()]
         self._top_level.watch_parent()
+        launch_context.is_spawning_parent = self._size > 1
         try:
             with intercepting_spawn(self._on_call):
                 program.run()
@@ -124,7 +125,7 @@ class _SpawnedRanks:
             peer.send(_Request(preparation, {**os.environ}, pickled(call)))
         # The function gets a copy of its arguments, as in a child.
         own_call = CallInSameProcess(call)
-        with self._top_level.hiding_parent(preparation):
+        with assigned(launch_context, "is_spawning_parent", False), self._top_level.hiding_parent(preparation):
             self._make_call(*own_call.load())
         try:
             for peer in self._peers:

@@ -5,6 +5,7 @@ some libraries refuse to register a flag or a model twice. Any other call import
 """
 
 import ast
+import os
 import secrets
 import sys
 from collections.abc import Iterator, Mapping
@@ -25,10 +26,11 @@ from outlast.utils.user_program import call_as_program
 
 
 class _GuardState(NamedTuple):
-    """The process and the user's global values, when the script has reached `if __name__ == "__main__"`."""
+    """The process, the user's global values and `_inputs()`, when the script has reached its main guard."""
 
     process: ProcessState
     values: ModuleValues
+    inputs: object
 
 
 class TopLevel:
@@ -61,7 +63,7 @@ class TopLevel:
         parent = ProcessState()
         at_guard, self._at_guard = self._at_guard, None
         parent_values = None
-        if at_guard and at_guard.values.has_only_new_variables():
+        if at_guard and at_guard.inputs == _inputs() and at_guard.values.has_only_new_variables():
             parent_values = ModuleValues(at_guard.process.modules)
             at_guard.values.restore()
             at_guard.process.restore()
@@ -88,7 +90,13 @@ class TopLevel:
         if frame.f_lineno == self._guard_line:
             watch_code(frame.f_code, {})
             process = ProcessState()
-            self._at_guard = _GuardState(process, ModuleValues(process.modules))
+            self._at_guard = _GuardState(process, ModuleValues(process.modules), _inputs())
+
+
+def _inputs() -> object:
+    """Return what a child inherits, and its top level may read. The ranks don't use the script's rendezvous address."""
+    variables = {name: value for name, value in os.environ.items() if name not in ("MASTER_ADDR", "MASTER_PORT")}
+    return variables, [*sys.argv], Path.cwd()
 
 
 def _line_of_guard(tree: ast.Module) -> int:

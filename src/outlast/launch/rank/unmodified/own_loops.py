@@ -22,7 +22,7 @@ from outlast.config.context.remedies import ONE_HOST_REMEDY, OWN_RESUME_REMEDY
 from outlast.core.parallel import first_line
 from outlast.core.run_dir.checkpoint_files import checkpoint_steps
 from outlast.errors import UserError
-from outlast.launch.rank.spawned.discovery import SpawnWatcher, intercepting_spawn
+from outlast.launch.rank.spawned.discovery import SpawnWatcher, intercepting_spawn, may_spawn
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, UnresumableTime, reject
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
@@ -140,13 +140,16 @@ class OwnLoops:
     def _try_without_rank(self) -> None:
         """Start again as plain `python` would, if only torchrun's variables have made the script a rank.
 
-        Without them, it may spawn a rank for each GPU instead, and so train with another batch.
+        Without them, it may spawn a rank for each GPU instead, and so train with another batch. If it doesn't, it gets
+        them back, because it may need its process group later.
         """
         plan = self._plan
+        if plan.has_trained_with_rank:
+            self._start_anew(LoopPlan(needs_rank=True))
         origins = launch_context.plan.origins
         has_named_ranks = any(origins[key].is_explicit for key in origins.keys() & {"ranks_per_group", "data_parallel"})
         is_undecided = not (plan.hides_rank or plan.needs_rank or has_named_ranks)
-        if is_undecided and self._lookups.may_be_misled and dist.is_initialized():
+        if is_undecided and self._lookups.may_be_misled and dist.is_initialized() and may_spawn():
             message = "outlast: the script has looked for torchrun's variables, and has made a process group"
             logger.info(StartupNotice("found_loops", message))
             self._start_anew(LoopPlan(hides_rank=True, has_trained_with_rank=True))
@@ -171,7 +174,7 @@ class OwnLoops:
     def _start_with_spawned_ranks(self, count: int) -> NoReturn:
         abandoned = (*self._plan.abandoned_spawns, self._plan.spawned_ranks)
         plan = replace(self._plan, spawned_ranks=count, abandoned_spawns=tuple(filter(None, abandoned)))
-        self._start_again(replace(plan, hides_rank=False, seeds_each_rank=True))
+        self._start_again(replace(plan, hides_rank=False, has_trained_with_rank=False, seeds_each_rank=True))
 
     def _reject_captured_step(self, *_: object) -> None:
         """Reject a step in a CUDA graph. A replay calls no hook, and changes tensors without counting versions."""
@@ -248,8 +251,9 @@ class OwnLoops:
         self._start_again(replace(self._plan, probes=(*self._plan.probes, *probes)))
 
     def _start_anew(self, plan: LoopPlan) -> NoReturn:
-        """Start again with a plan that has no loops, but treats trainers as the present one does."""
-        self._start_again(replace(plan, includes_trainers=self._plan.includes_trainers))
+        """Start again with a plan that has no loops, but keeps what is known of trainers and spawned children."""
+        plan = replace(plan, includes_trainers=self._plan.includes_trainers)
+        self._start_again(replace(plan, abandoned_spawns=self._plan.abandoned_spawns))
 
     def _start_again(self, plan: LoopPlan) -> NoReturn:
         """Give the launcher another plan, and wait until it kills this process."""

@@ -14,7 +14,7 @@ from typing import Any
 import torch.distributed as dist
 
 from outlast.utils.patching import replaced
-from outlast.utils.processes.rank_env import RankEnv, torchrun_variables
+from outlast.utils.processes.rank_env import RankEnv, pop_torchrun_variables, torchrun_variables
 
 _VARIABLES = frozenset(torchrun_variables(0, 1, 0, "", 0))
 _ADAPTED = ("outlast", "torch", "accelerate", "transformers", "lightning", "lightning_fabric", "pytorch_lightning")
@@ -24,8 +24,7 @@ _ADAPTED = ("outlast", "torch", "accelerate", "transformers", "lightning", "ligh
 def hide_torchrun_variables() -> None:
     """Give a single rank the environment of plain `python`."""
     if RankEnv.from_env().size == 1:
-        for name in _VARIABLES:
-            os.environ.pop(name, None)
+        pop_torchrun_variables()
 
 
 def names_torchrun_variable(error: Exception) -> bool:
