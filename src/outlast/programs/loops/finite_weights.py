@@ -107,7 +107,7 @@ class FiniteWeightsCheck:
             remedy = (
                 f"To return to step {self._finite_step}, the last checkpoint with finite weights, repeat the command "
                 f"with --checkpoint.load_step {self._finite_step} and other settings, such as a lower learning rate; "
-                "name each changed argument with --allow-change"
+                "name each changed argument as in --allow-change lr"
             )
         elif self._finite_step:  # `load_step` covers only the first training
             remedy = f"Start a new run with other settings, from the finite weights of step {self._finite_step}"
