@@ -138,7 +138,7 @@ class StartFiles:
             hidden += self._hide([name for name in names if name in backup_dirs])
             self._show_originals()
             if hidden and has_trained:
-                self._log(f"moved {join_some(hidden)} to {self._storage.aside} until the script trains again")
+                self._log(f"moved {join_some(hidden)} to {self._storage.aside} until the script has resumed")
 
     def close(self, is_finished: bool) -> None:
         """Undo a start that has made no step. Once the run is finished, delete what only a resume needed."""

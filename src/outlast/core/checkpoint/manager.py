@@ -382,6 +382,8 @@ class CheckpointManager:
         fields = kinds.CheckpointFields(bytes=write.num_bytes, seconds=write.duration_s, held=round(held_s, 6))
         if self.completeness.problem:
             fields["why"] = self.completeness.problem
+        if incomplete.NON_FINITE in write.metadata:
+            fields["last_finite_step"] = write.metadata[incomplete.NON_FINITE]
         self.emit_event("save", write.step, **fields)
         if self._files:
             self._files.on_saved()

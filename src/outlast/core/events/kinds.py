@@ -294,6 +294,8 @@ class CheckpointFields(TypedDict, total=False):
     round: Count
     why: str
     """Why a checkpoint is unusable or incomplete, or wasn't written."""
+    last_finite_step: Checked[Count]
+    """If a saved checkpoint's weights aren't finite, the step of the newest one whose weights are, or 0."""
     store: bool
     """Whether it is an upload that has failed."""
 

@@ -281,7 +281,7 @@ class OutputCopier:
         journal = self.journal
         if self._storage.is_returning and not is_finished:
             copy_logs(journal, is_last=True, prefix=f"{LOGS}/")
-            self.summary = f"{self._address} keeps the script's files, because its last start has made no step"
+            self.summary = f"no results were copied to {self._address}, because the last start has made no step"
             return
         is_earlier_version = False
         if self._has_come_too_late():

@@ -7,6 +7,7 @@ others may be waiting for that rank. A hang that holds the GIL stops the thread 
 import sys
 import threading
 import time
+import traceback
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from outlast.core.engine.engine import Engine
 from outlast.core.replication.lighthouse import hang_limits
 from outlast.core.replication.lighthouse.heartbeat import Heartbeat
 from outlast.programs.loops.signs_of_progress import SignsOfProgress
+from outlast.utils.user_sources import is_user_module
 
 MAX_INTERVAL_S = 5.0
 """The longest interval at which the thread looks. With a short limit, it is a tenth of that."""
@@ -46,6 +48,7 @@ class HangWatch:
         self.signs = SignsOfProgress(Path(launch_context.config.job.run_dir, "logs").absolute())
         self._heartbeat: Heartbeat | None = getattr(Heartbeat, "current", None)  # a rehearsal has none
         self._key = f"outlast/progress/{member}"
+        self._training_thread = threading.get_ident()
         self._longest_gap_s = 0.0
         self._has_ended = threading.Event()
         self._thread: threading.Thread | None = None
@@ -100,6 +103,15 @@ class HangWatch:
                 heartbeat.expect_progress(self._limit_s)
                 seen_count = count
                 progressed_at = now
+            else:
+                heartbeat.note_idle_place(self._find_place())
+
+    def _find_place(self) -> str:
+        """Return the innermost line of the user's code in the thread that trains, as in `train.py:21`, or ""."""
+        for frame, line in traceback.walk_stack(sys._current_frames()[self._training_thread]):
+            if is_user_module(frame.f_globals.get("__name__")):
+                return f"{Path(frame.f_code.co_filename).name}:{line}"
+        return ""
 
     def _is_excused(self, heartbeat: Heartbeat, since: float) -> bool:
         """Return whether this rank has compiled since some time, is in a debugger, or is writing a checkpoint."""

@@ -77,7 +77,7 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     summary = run.summary
 
     save = _checkpoint_status(run)
-    unsaved = 0 if state == "finished" else max(0, step - (save["step"] if save else 0))
+    unsaved = 0 if state == "finished" else max(0, step - _usable_step(save))
 
     tokens_s, steps_s = _rates(run, steps, times, step_s, judged_at if running else step_at)
     rate, rate_unit = summary.shape.measure(tokens_s, steps_s)
@@ -369,12 +369,22 @@ def _checkpoint_status(run: RunState) -> dict[str, Any] | None:
         return None
     done = [events[action] for action in events.keys() & ({"store", "fetch"} if run.has_store else {"save"})]
     newest = run.stored_checkpoint or max(done, key=lambda e: e["t"], default={"step": 0})
+    saved = events.get("save", {})
+    is_diverged = saved.get("step", 0) >= newest["step"] > saved.get("last_finite_step", math.inf)
     return {
         "step": newest["step"],
+        "last_finite_step": saved["last_finite_step"] if is_diverged else None,
         "path": newest.get("path", ""),
         "failed": _failure(events, "fail", ("save",)),
         "store_failed": _failure(events, "store_fail", ("store", "store_recovered")),
     }
+
+
+def _usable_step(save: Mapping[str, Any] | None) -> int:
+    """Return the step of the newest checkpoint with finite weights, given the result of `_checkpoint_status`."""
+    if not save:
+        return 0
+    return save["step"] if save["last_finite_step"] is None else save["last_finite_step"]
 
 
 def _failure(events: Mapping[str, Event], action: str, successes: tuple[str, ...]) -> str:

@@ -155,10 +155,17 @@ def _format_last_seen(run: Mapping[str, Any]) -> str:
     return "never" if run["last_seen_s"] is None else f"{format_age(run['last_seen_s'])} ago"
 
 
+def _format_checkpoint(step: int, last_finite_step: int | None) -> str:
+    if last_finite_step is None:
+        return f"step {step}" if step else "none"
+    earlier = f"the last with finite weights is of step {last_finite_step}" if last_finite_step else "so do all others"
+    return f"step {step}, which has NaN or infinite weights; {earlier}"
+
+
 def _status_rows(location: RunLocation, status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the label and the text of each line that applies to a run."""
     summary = _summary(location, status)
-    save = status["save"] or {"step": 0, "failed": "", "store_failed": ""}
+    save = status["save"] or {"step": 0, "last_finite_step": None, "failed": "", "store_failed": ""}
     yield "run", location.address
     yield "state", status["state"]
     if summary["cause"]:
@@ -177,7 +184,7 @@ def _status_rows(location: RunLocation, status: Mapping[str, Any]) -> Iterator[t
         yield "skipped", status["skipped"]
     if status["resumes"]:
         yield "resumes", status["resumes"]
-    yield "checkpoint", f"step {save['step']}" if save["step"] else "none"
+    yield "checkpoint", _format_checkpoint(save["step"], save["last_finite_step"])
     if problem := save["store_failed"] or save["failed"]:
         yield "can't save", problem
     yield "at risk", describe_at_risk(status["at_risk"]) or "nothing"

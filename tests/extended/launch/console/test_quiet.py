@@ -125,7 +125,7 @@ COMMON = (
     r"outlast launch: copied \d+ files to \S+",
     r"outlast launch: stopped as asked \(SIGTERM\): step 6/8 after \S+ 2 groups, 1 restart; to verify: .*",
     r"outlast launch: to resume: the command that started the run, on any host, with the store store",
-    r"outlast launch: moved .* to \S+/written/aside until the script trains again",
+    r"outlast launch: moved .* to \S+/written/aside until the script has resumed",
     r"resumed from step 6, \S+",
     r"outlast launch: g\d: finished",
     r"outlast launch: time spent: \d+% computing, .*\d+% waiting for data, \d+% exchanging .*",

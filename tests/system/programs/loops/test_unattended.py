@@ -1,8 +1,10 @@
 """A script with its own loops that hangs, diverges or has a typo while nobody watches."""
 
+import re
 from pathlib import Path
 
 import pytest
+from forked import outlast
 from own_loops.forks import KILLED, Script
 
 from outlast.core.events import read_events
@@ -33,6 +35,8 @@ def test_a_hang_is_ended_with_its_stack_and_changes_no_bit(tmp_path: Path) -> No
     write(tmp_path, HANG_ONCE + HANG)
     code, out = launch(tmp_path, "--fault_tolerance.microbatch_timeout_ms=2000")
     assert code == EXIT_OK and "in hang_once" in out and "it was hung; restarting" in out, out
+    line = (tmp_path / "train.py").read_text().splitlines().index("        time.sleep(3600)") + 1
+    assert f" s at train.py:{line}, so it is killed" in out, out
     assert (tmp_path / "host" / "result").read_text() == plain_result(tmp_path)
 
 
@@ -80,6 +84,9 @@ def test_a_run_that_diverges_fails_and_continues_from_its_last_finite_checkpoint
     assert "the weights aren't finite: step 24" in out and "rejected" not in out, out
     assert not (tmp_path / "host" / "result").exists()
     assert {4, 8} <= {*checkpoint_files.checkpoint_steps(tmp_path / "store")}
+    status = outlast("status", str(tmp_path / "store")).stdout
+    assert "NaN or infinite weights; the last with finite weights is of step 8" in status, status
+    assert re.search("at risk +16 steps", status), status
 
     code, out = launch(tmp_path, store, "--", "--scale=nan", host="again")
     assert code == EXIT_REFUSED and "with --checkpoint.load_step 8 " in out, out

@@ -45,10 +45,11 @@ def test_handle_ignores_a_process_that_reused_the_id(child: subprocess.Popen[byt
 
 
 def test_close_releases_descriptors_and_threads(child: subprocess.Popen[bytes]) -> None:
-    threads = set(threading.enumerate())
     handle = ProcessHandle(child.pid)
     fd = handle.fileno()
+    before = os.fstat(fd)
     handle.close()
-    with pytest.raises(OSError, match="Bad file descriptor"):
-        os.fstat(fd)
-    assert set(threading.enumerate()) <= threads and child.poll() is None
+    with contextlib.suppress(OSError):  # unless a thread of an earlier test has reused the number
+        assert not os.path.samestat(before, os.fstat(fd))
+    assert f"watch {child.pid}" not in [thread.name for thread in threading.enumerate()]
+    assert child.poll() is None

@@ -71,6 +71,7 @@ class _SharedState(ctypes.Structure):
         ("in_microbatch", ctypes.c_bool),
         ("idle_limit", ctypes.c_double),  # the argument of `expect_progress`, or 0
         ("in_debugger", ctypes.c_bool),
+        ("idle_place", ctypes.c_char * 1024),  # the argument of `note_idle_place`
         ("step", ctypes.c_int64),  # the last committed step; -1 to ignore the peers' progress
         ("compiled_until", ctypes.c_double),  # see `CompilationTracker`
         ("killed_after", ctypes.c_double),  # the longest microbatch for which this group has been killed
@@ -205,8 +206,13 @@ class Heartbeat:
         """Have the trainer killed as hung unless it calls this again within `limit_s`. None lifts the deadline."""
         self._compilations.watch_dynamo()
         self._shared.idle_limit = limit_s or 0.0
+        self._shared.idle_place = b""
         # The watchdog counts the second half itself, and leaves out the time for which the trainer is stopped.
         self.expect(limit_s / 2 if limit_s else math.inf, math.inf)
+
+    def note_idle_place(self, place: str) -> None:
+        """Tell the watchdog in which line the script shows no progress, for the message of a kill."""
+        self._shared.idle_place = os.fsencode(place)[-1023:]
 
     def has_compiled(self, since: float) -> bool:
         """Return whether the trainer has compiled anything after a monotonic time."""
@@ -337,9 +343,10 @@ class _Watchdog:
         """Kill a trainer that has gone past the limit of `Heartbeat.expect_progress`."""
         limit_s = self._shared.idle_limit
         if limit_s and late_s > limit_s / 2 and self._shared.until == self._until:
+            place = f" at {os.fsdecode(self._shared.idle_place)}" if self._shared.idle_place else ""
             self._kill(
-                f"the script has shown no progress for {limit_s:.0f} s, so it is killed as hung, to be restarted "
-                f"{self._record_kill(limit_s)}. The stacks above show where it was. If it was only slow, raise "
+                f"the script has shown no progress for {limit_s:.0f} s{place}, so it is killed as hung, to be "
+                f"restarted {self._record_kill(limit_s)}. Its stacks are above. If it was only slow, raise "
                 f"{hang_limits.SETTING}"
             )
 

@@ -101,6 +101,12 @@ function dots({ groups, hosts, spares }) {
   return out;
 }
 
+function checkpointDetail({ failed, last_finite_step: finite, path }) {
+  if (failed) return `a later checkpoint failed: ${failed}`;
+  if (finite == null) return path;
+  return "its weights aren't finite" + (finite ? `; those of step ${finite.toLocaleString("en")} are` : "");
+}
+
 function progress(view) {
   const n = view.now, count = (number) => number.toLocaleString("en");
   const total = n.steps || n.expected_steps;
@@ -168,7 +174,7 @@ export function now(view) {
   }
   if (n.step_age_s != null) tiles.push(tile("Last step", view.isStale ? clock(n.now - n.step_age_s) : `${seconds(n.step_age_s)} ago`));
   if (n.lost_s != null) tiles.push(tile("Lost to failures", n.lost_s ? seconds(n.lost_s) : "none"));
-  tiles.push(n.save?.step ? tile("Latest checkpoint", `step ${n.save.step.toLocaleString("en")}`, n.save.failed ? `a later checkpoint failed: ${n.save.failed}` : n.save.path)
+  tiles.push(n.save?.step ? tile("Latest checkpoint", `step ${n.save.step.toLocaleString("en")}`, checkpointDetail(n.save))
     : tile("Latest checkpoint", "none yet"));
   if (n.state !== "finished") tiles.push(tile("Work at risk", seconds(n.at_risk.seconds + n.at_risk.unreported_s), `steps without a checkpoint: ${n.at_risk.steps.toLocaleString("en")}${n.at_risk.unreported_s ? " or more" : ""}`));
   if (n.save?.store_failed) tiles.push(tile("Checkpoint store", "uploads failing", n.save.store_failed));
