@@ -25,7 +25,7 @@ from outlast.programs.api.adapters.wandb_runs import follow_leader
 from outlast.programs.api.run_settings import run_settings
 from outlast.programs.data.positions.iterator_positions import IteratorPositions
 from outlast.programs.data.positions.loader_positions import LoaderPositions
-from outlast.programs.data.positions.readers import members_of
+from outlast.programs.data.positions.readers import members_of, reusable_iterators
 from outlast.programs.data.streams.hidden_state import reachable
 from outlast.programs.effects.background_work import awaiting_background_work
 from outlast.programs.effects.diverted_writes import diverting_writes
@@ -135,6 +135,8 @@ class ScriptTraining:
         program = self._tracker.program
         program.scope.packages = packages
         program.scope.relocates_paths = True
+        # A library's loader of this kind has the same state as one of the script's, such as the number of its epoch.
+        program.scope.inspected = {*map(id, reusable_iterators())}
         describe_trainer_objects(program.scope)
         program.untracked = options.get("untracked", ())
         program.roots["returned"] = self.returned

@@ -174,9 +174,7 @@ finish_with()
 
 def test_a_script_for_deepspeeds_launcher_with_the_engines_own_loader_and_optimizer(tmp_path: Path) -> None:
     """That loader holds the generator of its pass, which the loop's header makes again."""
-    check_resume(
-        tmp_path, AS_IN_TUTORIAL, config_of(3), "--survive=untracked=loader", script_args=["--local_rank=${local_rank}"]
-    )
+    check_resume(tmp_path, AS_IN_TUTORIAL, config_of(3), script_args=["--local_rank=${local_rank}"])
 
 
 NATIVE_ADAM = """

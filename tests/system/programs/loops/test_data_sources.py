@@ -144,6 +144,46 @@ finish(model)
     finish_after_faults(Script(tmp_path, text))
 
 
+def test_a_loader_may_show_its_dataset_only_while_it_begins_a_pass(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+class OverIndices(DataLoader):
+    is_beginning = False
+    def __init__(self, rows):
+        self.rows = rows
+        super().__init__([*range(len(rows))], 4, shuffle=True, collate_fn=lambda indices: rows[indices])
+    def __iter__(self):
+        self.is_beginning = True
+        iterator = super().__iter__()
+        self.is_beginning = False
+        return iterator
+    def __getattribute__(self, name):
+        return super().__getattribute__("rows" if name == "dataset" and not self.is_beginning else name)
+
+source = OverIndices(torch.randn(24, 4))
+for epoch in range(4):
+    for x in source:
+        update(x)
+finish(model)
+"""
+    finish_after_faults(Script(tmp_path, text))
+
+
+def test_a_loaders_iterator_may_be_in_a_dictionary_with_any_keys(tmp_path: Path) -> None:
+    text = f"""{SETUP}
+import enum
+Key = enum.Enum("Key", "FACTOR BATCHES LAST")
+state = {{Key.FACTOR: 1.0}}
+for epoch in range(4):
+    state[Key.BATCHES] = iter(loader)
+    for _ in range(6):
+        state[Key.LAST] = next(state[Key.BATCHES])
+        state[Key.FACTOR] *= 0.9
+        update(state[Key.LAST], state[Key.FACTOR])
+finish(model)
+"""
+    finish_after_faults(Script(tmp_path, text))
+
+
 def test_a_generator_that_is_made_in_an_epoch_without_a_checkpoint_gets_no_warning(tmp_path: Path) -> None:
     loops = "for epoch in range(9):\n    source = in_order()\n    for _ in range(3):\n        update(next(source))"
     script = Script(tmp_path, f"{SETUP}{GENERATORS}\n{loops}\nfinish(model)")

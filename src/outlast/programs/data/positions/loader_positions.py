@@ -94,7 +94,7 @@ class LoaderPositions:
 
         def draw(inner: Any) -> Any:
             iterator = getattr(running, "iterator", None)
-            is_observed = iterator is not None and inner._dataset is iterator.source.dataset
+            is_observed = iterator is not None and inner._dataset is iterator.iterated_dataset
             return iterator.draw(inner) if is_observed else next_index(inner)  # pyright: ignore
 
         with (

@@ -148,6 +148,14 @@ def without_batch_size(description: str) -> str:
     return description.rpartition(" (")[0]
 
 
+def _with_dataset(loader: Any, dataset: Any) -> Any:
+    """Return a copy of a loader with another dataset, and without its subclass, which may redirect that attribute."""
+    base = next(cls for cls in type(loader).__mro__ if "_get_iterator" in vars(cls))
+    copied = object.__new__(base)
+    vars(copied).update(vars(loader), dataset=dataset)
+    return copied
+
+
 class ObservedIterator:
     """Wraps torch's iterator over a loader, and forwards any other attribute to it.
 
@@ -165,10 +173,13 @@ class ObservedIterator:
         is_cycled: Whether an `itertools.cycle` in a variable reads it, and so needs all of its batches again.
         num_stand_ins: The position up to which a replay that has begun continues with stand-ins.
         readers: The loop and the generator for which the observer counts those.
+        iterated_dataset: The dataset that the loader had when it was asked for this iterator.
     """
 
     def __init__(self, source: ObservedLoader, create: Callable[[Any], Any], observer: Observer) -> None:
         self.source = source
+        loader: Any = source.loader()
+        self.iterated_dataset = loader.dataset
         self._create = create
         self._observer = observer
         self._inner: Any = None
@@ -388,6 +399,8 @@ class ObservedIterator:
                 loader.next_iter_state = None
             inputs.load(record.created or {})
             inputs.load_orders(record.orders)
+            if loader.dataset is not self.iterated_dataset:  # a replay comes here after `__iter__` has returned
+                loader = _with_dataset(loader, self.iterated_dataset)
         with self._fetching(loader, states):
             self._inner = self._run(self._create, loader)
         self._is_muted = False

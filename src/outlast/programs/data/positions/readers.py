@@ -205,6 +205,17 @@ def values_on_stack(enters_iterators: bool) -> list[tuple[str, Any]]:
     return [(path.removeprefix("0."), value) for path, value in reachable(variables, children=children)]
 
 
+def reusable_iterators() -> list[Any]:
+    """Return the loaders on the stack that are their own iterators, and whose `__iter__` begins a pass."""
+    found = list[Any]()
+    for _, value in values_on_stack(enters_iterators=False):
+        begin = inspect.getattr_static(type(value), "__iter__", None) if issubclass(type(value), Iterator) else None
+        # An ordinary iterator only returns itself, so its code names no attribute and no function.
+        if type(begin) is types.FunctionType and begin.__code__.co_names and not isinstance(value, io.IOBase):
+            found.append(value)
+    return found
+
+
 def members_of(owner: Any, enters_iterators: bool = False) -> list[tuple[Any, Any]]:
     """Return the objects that `values_on_stack` finds directly in another, with their names."""
     if isinstance(owner, type | types.ModuleType | types.FunctionType | types.GeneratorType | io.IOBase):

@@ -36,6 +36,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from outlast.core.checkpoint.serialization import flatten, memory_of
 from outlast.core.parallel.devices import encode_device
 from outlast.errors import UserError
+from outlast.programs.data.positions.observed_iterator import ObservedIterator
 from outlast.programs.state.tensor_inventory import has_own_tensors
 from outlast.programs.state.tracking import columns, record_types, tables
 from outlast.programs.state.tracking.functions import Definitions
@@ -215,6 +216,11 @@ class RecordWriter(_References, Encoder):
                 plain = self.encode((len(entry.contents), value))
             elif entry.kind is Kind.SEQUENCE:
                 action, plain = "reorder", self.encode(_reordered(entry.contents if action == "fill" else (), value))
+            elif entry.kind is Kind.DICT and change.key is MISSING and ObservedIterator in map(type, value.values()):
+                # As in a variable, each process keeps its own iterator over a loader, which a resume moves.
+                rest = _without_loader_iterators(value)
+                plain = self.encode((rest, [key for key in value if key not in rest]))
+                action = "fill around"
             elif entry.kind in (Kind.DICT, Kind.SET) and change.key is MISSING:
                 plain = self.encode(dict(value) if entry.kind is Kind.DICT else set(value))
                 action = "fill"
@@ -619,6 +625,10 @@ class RecordReader(_References):
             # `fill` copies an array's numbers itself, and a further copy could exhaust the memory.
             self._decoder.copies = entry.kind is not Kind.ARRAY or getattr(target.dtype, "hasobject", False)
             fill(target, self.decode(plain, dict(target) if entry.kind is Kind.DICT else target))
+        elif action == "fill around":
+            own = dict(target)
+            rest, kept_keys = self.decode(plain, (_without_loader_iterators(own), None))
+            fill(target, rest | {each: own[each] for each in kept_keys if each in own})
         elif _is_unrevealable(plain):
             raise UnsupportedValue  # the process's own value is of more use than a placeholder
         else:
@@ -777,6 +787,10 @@ def _ordered_parts(value: Any) -> list[Any]:
     if isinstance(value, dict):
         return [*chain.from_iterable(value.items())]
     return [*value] if isinstance(value, list | tuple) else []
+
+
+def _without_loader_iterators(items: Mapping[Any, Any]) -> dict[Any, Any]:
+    return {key: value for key, value in items.items() if type(value) is not ObservedIterator}
 
 
 def _describe_failure(value: Any, error: Exception) -> str:
