@@ -52,11 +52,12 @@ def is_user_module(name: object) -> bool:
 
 
 def calling_module(skipped: str) -> str:
-    """Return the module whose call has led to a hook in another one, through the standard library's wrappers."""
+    """Return the module whose call has led to a hook in a module or a package, through Python's own wrappers."""
     frame = sys._getframe(1)
     while frame.f_back:
         name = str(frame.f_globals.get("__name__"))
-        if name != skipped and name.partition(".")[0] not in ("os", "pathlib", "shutil", "subprocess"):
+        is_skipped = f"{name}.".startswith(f"{skipped}.")
+        if not is_skipped and name.partition(".")[0] not in ("os", "pathlib", "shutil", "subprocess"):
             break
         frame = frame.f_back
     return str(frame.f_globals.get("__name__"))

@@ -78,6 +78,10 @@ class LaunchContext:
     """Called with the directory that the program has chosen for a training, before its location is read from `plan`."""
     link_output_dir: Callable[[Path, Path], None] = lambda mine, first: None
     """Makes a directory that this process has named lead to the one that an earlier process has used instead."""
+    link_output_file: Callable[[str, Path], None] = lambda name, first: None
+    """Makes a file's name in this process lead to the file of an earlier process, which is in the same directory."""
+    created_files: Callable[[], set[str]] = set
+    """Returns the absolute paths of the files that the run has created, unless peers may be using them."""
     take_warnings: Callable[[], list[str]] = list
     """Returns the warnings about the command line that had to wait until the program has parsed its arguments."""
     script_end: ScriptEnd | None = None

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.names import LOGS, is_excluded, is_run_file, parent_of, path_of, temporary_root
+from outlast.launch.outputs.names import LOGS, OUTSIDE, is_excluded, is_run_file, parent_of, path_of, temporary_root
+from outlast.utils.files.download_caches import home_cache
 
 
 class RestorePlaces:
@@ -29,6 +30,10 @@ class RestorePlaces:
         self.written |= {*Path(journal.run_dir).resolve().glob("logs/*.log")}
         named = {Path(each).resolve() for each in (journal.cwd, f"{journal.run_dir}/logs", *history.named_dirs)}
         self._directories = named | {path.parent for path in self.written}
+        # If the working directory is in `~/.cache`, the libraries' directories there count as named too.
+        cache = Path(home_cache()).resolve()
+        is_working_there = Path(journal.cwd).resolve().is_relative_to(cache)
+        self._own_caches = {each for each in named if cache in each.parents and not is_working_there}
 
     def contains(self, name: str) -> bool:
         """Return whether an output's path lies below one of the directories, or in a temporary one of the script."""
@@ -41,7 +46,16 @@ class RestorePlaces:
 
     def allows(self, name: str) -> bool:
         """Return whether one of the program's files may be restored."""
-        return is_restorable_file(name, self._listed) and self.contains(name)
+        return is_restorable_file(self._visible_part(name), self._listed) and self.contains(name)
+
+    def _visible_part(self, name: str) -> str:
+        """Return a name without `~/.cache`, if the program has named a directory there that contains it."""
+        if not self._own_caches:
+            return name
+        path = path_of(self._journal, name).resolve()
+        if self._own_caches.isdisjoint(path.parents):
+            return name
+        return f"{OUTSIDE}/{path.relative_to(Path(home_cache()).resolve())}"
 
 
 def is_restorable_file(name: str, listed: Collection[str] = ()) -> bool:

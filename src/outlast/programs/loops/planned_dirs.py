@@ -36,7 +36,8 @@ class PlannedDirs:
         self._cwd = Path.cwd()
         self._missing = dict[str, list[Path]]()
         """By name, a path and those of its parents that were missing."""
-        for name, path in islice(_initial_paths(program), _MAX_PATHS):
+        for name, value in initial_paths(program):
+            path = Path(os.path.realpath(value))
             self._missing[name] = [*takewhile(lambda each: not os.path.lexists(each), (path, *path.parents))]
 
     def link_to_first(self) -> None:
@@ -57,13 +58,17 @@ class PlannedDirs:
         return created
 
 
-def _initial_paths(program: TrackedProgram) -> Iterator[tuple[str, Path]]:
-    """Yield the values near the script's variables that may be paths, with their names and without links."""
+def initial_paths(program: TrackedProgram) -> Iterator[tuple[str, Path]]:
+    """Return the initial values near the script's variables that may be paths, with their names."""
+    return islice(_all_initial_paths(program), _MAX_PATHS)
+
+
+def _all_initial_paths(program: TrackedProgram) -> Iterator[tuple[str, Path]]:
     for entry in program.initial.entries.values():
         if entry.kind in KEYED and entry.contents and len(entry.owners) <= _MAX_DEPTH:
             for key, value in islice(entry.contents.items(), _MAX_PATHS // 4):  # a vocabulary mustn't use up the limit
                 if type(key) is str and _may_be_path(value):
-                    yield entry.name_of(key), Path(os.path.realpath(value))
+                    yield entry.name_of(key), Path(value)
 
 
 def _may_be_path(value: object) -> bool:

@@ -13,6 +13,7 @@ from outlast.core.checkpoint.tensor_specs import Allocator, describe
 from outlast.programs.loops.changed_settings import InitialSettings
 from outlast.programs.loops.cursor import LoopPosition
 from outlast.programs.loops.first_start import ScriptStart
+from outlast.programs.loops.named_files import StoredFiles
 from outlast.programs.loops.planned_dirs import StoredDirs
 
 POSITION = "position"
@@ -70,6 +71,7 @@ class Position(Place):
         settings: The settings with which the objects began. Releases up to 0.7.0 didn't store them.
         exit: The place from which a longer run continues, if the script has passed one since its last update.
         planned_dirs: The directories that the script has named before training, and has created since.
+        named_files: The files that are named after one of its initial values.
     """
 
     checkpoint_id: str
@@ -78,6 +80,7 @@ class Position(Place):
     settings: InitialSettings | None = None
     exit: LoopExit | None = None
     planned_dirs: StoredDirs = field(default_factory=dict)
+    named_files: StoredFiles = field(default_factory=dict)
 
     def export(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return tensors and metadata for `read`."""

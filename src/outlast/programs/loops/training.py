@@ -43,6 +43,7 @@ from outlast.programs.loops.first_start import describe_start
 from outlast.programs.loops.hang_watch import HangWatch
 from outlast.programs.loops.header_lengths import estimate_length
 from outlast.programs.loops.moments import Moments, read_rngs, write_rngs
+from outlast.programs.loops.named_files import NamedFiles
 from outlast.programs.loops.planned_dirs import PlannedDirs
 from outlast.programs.loops.position import Place, Position
 from outlast.programs.loops.resume import ScriptResume
@@ -181,10 +182,7 @@ class ScriptTraining:
         if self._resume:
             self._first_start, self._settings = self._resume.compare_start(present, self._settings)
             self._has_own_resume = self._first_start.weights != present.weights and not self._first_start.hides_files
-        # A user who has changed the run may have chosen another directory on purpose.
-        stored_dirs = self._resume.loaded.planned_dirs if self._resume and not self._resume.is_changed else {}
-        self._planned_dirs = PlannedDirs(program, stored_dirs)
-        self._planned_dirs.link_to_first()
+        self._keep_output_names()
         self._iterators.load_state_dict(place.iterators if place else {})
         write_rngs(self._rngs_at_entry)  # a library that the run has imported may have drawn from them
         self._iterators.find(depth=0)
@@ -199,6 +197,16 @@ class ScriptTraining:
         self._reporter.restart_clock()
         if self._resume:
             self._begin_way_back(self._resume)
+
+    def _keep_output_names(self) -> None:
+        """Link the directories and files that this start has named anew to those of the checkpoint."""
+        program = self._tracker.program
+        # A user who has changed the run may have chosen other names on purpose.
+        loaded = self._resume.loaded if self._resume and not self._resume.is_changed else None
+        self._planned_dirs = PlannedDirs(program, loaded.planned_dirs if loaded else {})
+        self._planned_dirs.link_to_first()
+        self._named_files = NamedFiles(program, loaded.named_files if loaded else {})
+        self._named_files.link_to_first()
 
     def _begin_way_back(self, resume: ScriptResume) -> None:
         self._loaders.load_state_dict(resume.place.loaders)
@@ -602,6 +610,7 @@ class ScriptTraining:
             settings=self._settings,
             exit=self.last_exit.exit,
             planned_dirs=self._planned_dirs.export(),
+            named_files=self._named_files.export(),
         )
 
     def _place(self, records_moment: bool = False) -> Place:

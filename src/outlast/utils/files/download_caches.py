@@ -24,6 +24,11 @@ _REPORTS: dict[str, Callable[[Any], list[Any]]] = {
 CACHING_PACKAGES = {module.partition(".")[0] for module in _REPORTS}
 
 
+def home_cache() -> str:
+    """Return the directory that holds most of those caches. Some scripts keep their results there too."""
+    return os.path.expanduser("~/.cache")  # noqa: PTH111 (never raises)
+
+
 def reported_caches() -> list[str]:
     """Return the caches of the libraries that this process has imported. A path may be relative."""
     paths = list[str]()

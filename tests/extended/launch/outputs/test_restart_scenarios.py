@@ -343,3 +343,54 @@ def test_a_copy_that_fails_leaves_a_large_model_as_it_is(tmp_path: Path) -> None
     """
     num_bytes = Scenario(tmp_path, loop(body=body)).finish()["log.txt"]
     assert int(num_bytes) > 2 << 20
+
+
+def test_files_that_each_start_names_anew_continue_the_first_ones(tmp_path: Path) -> None:
+    before = """
+        stamp = str(time.time_ns())
+        best = f"best-{time.time_ns()}.pt"
+        Path(f"{stamp}.cfg").write_text("settings")
+        device = str(len(os.listdir(os.environ["POINTS"])))  # it differs between the starts too, but names no file
+    """
+    body = """
+        append(f"{stamp}.json", step)
+        Path(f"{step - 1}.txt").write_text(str(step))
+        if step == 2:
+            torch.save({"step": step}, best)
+    """
+    scenario = Scenario(tmp_path, loop(before, body, "assert torch.load(best) == {'step': 2}"), has_store=True)
+    scenario.kill_at(6)
+    scenario.interrupt_at(7, stored_step=4)
+    scenario.disk = scenario.new_disk()
+    scenario.kill_at(10)
+    scenario.finish()
+    assert "warning" not in scenario.output, scenario.output
+    files = [each for each in scenario.disk.iterdir() if each.is_file() and not each.is_symlink()]
+    assert sorted(each.suffix for each in files) == [".cfg", ".json", ".pt", *[".txt"] * 12]
+    assert next(each for each in files if each.suffix == ".json").read_text().split() == [*map(str, range(1, 13))]
+
+
+def test_a_new_host_gets_the_models_in_the_scripts_own_cache_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = tmp_path / "home"
+    home.mkdir()
+    monkeypatch.setenv("HOME", str(home))
+    before = f"""
+        base = Path.home() / ".cache" / "mine"
+        assert base.is_relative_to({str(home)!r})
+        base.mkdir(parents=True, exist_ok=True)
+    """
+    body = """
+        if step % 3 == 0:
+            (base / "saves").mkdir(exist_ok=True)
+            torch.save(model.state_dict(), base / "saves" / f"{step}.pt")
+    """
+    scenario = Scenario(tmp_path, loop(before, body, "torch.load(base / 'saves' / '3.pt')"), has_store=True)
+    scenario.interrupt_at(7, stored_step=4)
+    shutil.rmtree(home / ".cache")
+    scenario.disk = scenario.new_disk()
+    scenario.kill_at(10)
+    scenario.finish()
+    assert "warning" not in scenario.output and "doesn't get" not in scenario.output, scenario.output
+    assert sorted(int(each.stem) for each in (home / ".cache/mine/saves").iterdir()) == [3, 6, 9, 12]

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from outlast.launch.outputs.journal import CLOCK_TICK_NS, Journal
+from outlast.launch.outputs.places import RestorePlaces
 from outlast.launch.outputs.records import Directory, FilesStored, Launch, Preparation, Rename, Role, Start, Write
 from outlast.launch.outputs.restarts import capture
 from outlast.launch.outputs.restarts.arrival import Arrival
@@ -267,3 +268,27 @@ def test_a_restart_that_fails_is_repeated_once_with_the_opposite_choice_of_cache
     assert choice.retry() and choice.hides_next != hides_caches
     choice.on_start(choice.hides_next, has_trained=True, has_alternative=True)
     assert not choice.retry()
+
+
+@pytest.mark.parametrize(
+    ("name", "is_allowed"),
+    [
+        (".cache/mine/checkpoints/model.pt", True),
+        (".cache/mine/.hidden", False),
+        (".cache/mine/module.py", False),
+        (".cache/mine/../other/model.pt", False),
+        (".cache/mine/link/model.pt", False),
+        (".cache/other/model.pt", False),
+        (".config/mine/model.pt", False),
+    ],
+)
+def test_the_only_hidden_place_for_a_result_is_a_named_directory_in_the_homes_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, is_allowed: bool
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    journal = new_journal(tmp_path / "work")
+    for directory in (".cache", ".cache/mine", ".config/mine"):
+        (tmp_path / directory).mkdir(parents=True)
+        journal.note(Directory(str(tmp_path / directory)))
+    (tmp_path / ".cache/mine/link").symlink_to(tmp_path / ".cache/other")
+    assert RestorePlaces(journal, journal.read()).allows(f"_root{tmp_path}/{name}") == is_allowed

@@ -23,7 +23,7 @@ from outlast.launch.outputs.native_writes import native_writes
 from outlast.launch.outputs.records import Checkpoint, Delete, Directory, Finding, Preparation, Write, WriteKind
 from outlast.launch.outputs.restarts.hooks import rank_files
 from outlast.launch.outputs.restarts.observer import FileObserver, is_loader_worker, observer_of
-from outlast.utils.files.download_caches import reported_caches
+from outlast.utils.files.download_caches import home_cache, reported_caches
 from outlast.utils.files.own_writes import is_own_write, own_writes
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.patching import replaced
@@ -161,6 +161,8 @@ def _install_hooks(journal: Journal) -> None:
         if cache := _temporary.root_of(path) or _cache_of(journal, path):
             if launch_context.has_begun and event in ("open", "os.rename"):
                 note(Directory(cache, "cache"))
+            elif event == "os.mkdir" and _is_scripts_own_cache(journal, path):
+                note(Directory(path))
         elif event == "shutil.copyfile":
             # The target is kept only when it is opened, because the copy may yet fail or be diverted.
             source = _absolute(args[0])
@@ -434,6 +436,15 @@ def _cache_of(journal: Journal, path: str) -> str | None:
     if path.startswith(f"{home}/."):
         roots.append(f"{home}/{path.removeprefix(f'{home}/').partition('/')[0]}")
     return _root_among(journal, path, [*roots, sys.prefix, SHARED_MEMORY])
+
+
+def _is_scripts_own_cache(journal: Journal, directory: str) -> bool:
+    """Return whether the script's own code is creating a directory below `~/.cache`, in which it may save its model."""
+    if not root_of(parent_of(directory), [home_cache()]):
+        return False
+    if not is_user_module(calling_module(str(__package__))):  # `output_dirs` wraps `os.mkdir`
+        return False
+    return not any(root_of(cache, [directory]) for cache in _note_caches(journal))
 
 
 def _root_among(journal: Journal, path: str, roots: list[str]) -> str | None:

@@ -18,6 +18,7 @@ from outlast.launch.rank.unmodified.default_seed import RandomSeeds, use_default
 from outlast.launch.rank.unmodified.detection import imports_outlast
 from outlast.launch.rank.unmodified.listing_order import order_listings
 from outlast.launch.rank.unmodified.lone_trainers import LoneTrainers
+from outlast.launch.rank.unmodified.open_logs import link_to_first_file, owned_paths
 from outlast.launch.rank.unmodified.output_dirs import OutputDirs
 from outlast.launch.rank.unmodified.own_loops import OwnLoops
 from outlast.launch.rank.unmodified.plain_loop import reject, supervise_training
@@ -104,6 +105,8 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     if plan.loops and output_dirs:  # first, so that its hook precedes that of `supervise_training`
         own_loops.install(before_training=output_dirs.share_created)
         launch_context.link_output_dir = output_dirs.link_to_first
+        launch_context.link_output_file = link_to_first_file
+        launch_context.created_files = owned_paths
     lone = None
     if plan.loops and output_dirs and (options.find_loops or plan.loops.includes_trainers):
         lone = LoneTrainers(output_dirs.share, own_loops.report_evaluation, own_loops.is_in_probe)
