@@ -25,6 +25,21 @@ def main():
 main()
 """
 PROGRAMS = {
+    "objects of classes that one function has defined": {
+        "setup": """
+    def scaling(factor):
+        class Scale:
+            def __call__(self, loss): return factor * loss
+        return Scale
+    def counted(inner):
+        class Wrapper(inner):
+            calls = 0
+        return Wrapper
+    kinds = [scaling(0.5), scaling(1.5), counted(scaling(0.7)), counted(scaling(1.2))]
+    scales = []""",
+        "head": "        scales.append(kinds[epoch % 4]())",
+        "loss": "            for scale in scales: loss = scale(loss)",
+    },
     "objects whose parts have weak references to them": {
         "setup": """
     import weakref

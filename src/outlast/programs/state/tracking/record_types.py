@@ -48,7 +48,7 @@ from outlast.programs.state.tracking.objects import (
 from outlast.programs.state.tracking.ownership import CLOCKS
 from outlast.programs.state.tracking.snapshot import Snapshot, is_equal_array
 from outlast.programs.state.value_encoding import FACTORIES, Encoder, UnsupportedValue
-from outlast.utils.stored_types import SCALARS, class_path, find_class
+from outlast.utils.stored_types import SCALARS, class_path, distinct_path, find_class, has_class
 
 KEEP = ["keep"]
 """Stands for a part that can't be stored, so that the loading process keeps its own."""
@@ -412,7 +412,7 @@ def can_create_subclass(cls: type) -> bool:
 
 def encode_subclass(writer: Writer, value: Any, contents: Any) -> list[Any]:
     """Encode an instance of a subclass of one of `SUBCLASSED`. A dictionary may be its own `__dict__`."""
-    return ["subclass", class_path(value), writer.encode(contents), writer.encode(attributes(value))]
+    return ["subclass", distinct_path(type(value)), writer.encode(contents), writer.encode(attributes(value))]
 
 
 @_decodes("subclass")
@@ -612,7 +612,7 @@ def encode_object(writer: Writer, value: Any, members: Mapping[str, Any], is_com
     buffers = attributes(value).get("_buffers", ()) if isinstance(value, nn.Module) else ()
     persistent = {name: name not in value._non_persistent_buffers_set for name in buffers}
     encoded = {name: writer.encode_attribute(name, each) for name, each in members.items() if name != "__class__"}
-    return ["object", class_path(value), is_complete, persistent, encoded]
+    return ["object", distinct_path(type(value)), is_complete, persistent, encoded]
 
 
 @_decodes("object")
@@ -625,7 +625,7 @@ def _decode_object(
     members: Mapping[str, Any],
 ) -> Any:
     present = place.present
-    is_available = place.is_new and class_path(present) == name and not reader.has_used(present)
+    is_available = place.is_new and has_class(present, name) and not reader.has_used(present)
     if is_available and (not is_complete or _may_update(present, members)):
         value = present
     else:
@@ -674,7 +674,7 @@ def has_state_methods(cls: type, scope: Scope) -> bool:
 
 def encode_state(writer: Writer, value: Any, state: Any) -> list[Any]:
     """Encode an object by the result of its `__getstate__`."""
-    return ["state", class_path(value), writer.encode(state)]
+    return ["state", distinct_path(type(value)), writer.encode(state)]
 
 
 @_decodes("state")
