@@ -52,9 +52,9 @@ def _path_of(kind: type) -> str:
 
 @lru_cache(4096)
 def distinct_path(kind: type) -> str:
-    """Return a class's name, with a hash if that alone would find another class, as when a decorator defines both."""
+    """Return a class's name, with a hash if that alone would find another class, such as a decorator's wrapper."""
     name = _path_of(kind)
-    if "<locals>" not in name or _classes_named(name, object)[-1] is kind:
+    if _look_up(name, object) is kind:
         return name
     return f"{name}#{_hash_definition(kind)}"
 
@@ -65,9 +65,19 @@ def has_class(value: Any, name: str) -> bool:
     return class_path(value) == name and (not digest or _hash_definition(type(value)) == digest)
 
 
-def _classes_named(name: str, base: type) -> list[type]:
-    path = name.partition(":")[2]
-    return [kind for kind in all_subclasses(base) if kind.__qualname__ == path and _path_of(kind) == name]
+def _look_up(name: str, base: type) -> type | None:
+    """Return the class that a module has under a name, or else the newest one that fits the name."""
+    name, _, digest = name.partition("#")
+    module, _, path = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    if isinstance(found, type) and not digest:
+        return found
+    named = [kind for kind in all_subclasses(base) if kind.__qualname__ == path and _path_of(kind) == name]
+    if digest:
+        named = [kind for kind in named if _hash_definition(kind) == digest]
+    return named[-1] if named else None
 
 
 def _hash_definition(kind: type) -> str:
@@ -96,17 +106,9 @@ def _describe_definition(value: Any, depth: int) -> Any:
 
 def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any:
     """Look up an already defined class by name. If a function defined several that fit it, return the newest."""
-    name, _, digest = name.partition("#")
-    module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
-    for part in path.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    if not isinstance(found, type):
-        named = _classes_named(name, base)
-        if digest:
-            named = [kind for kind in named if _hash_definition(kind) == digest]
-        found = named[-1] if named else None
+    found = _look_up(name, base)
     if found is None or not is_allowed(found):
+        path = name.partition(":")[2].partition("#")[0]
         raise DataError(
             f"the stored state holds a {path}, which isn't defined yet: define that class before calling outlast.run()"
         )

@@ -25,6 +25,15 @@ def main():
 main()
 """
 PROGRAMS = {
+    "views of a dictionary that training has made": {
+        "setup": "    views = {}",
+        "update": """
+            if not views:
+                totals = {"loss": 0.0}
+                views.update(totals=totals, keys=totals.keys(), values=totals.values(), items=totals.items())
+            views["totals"][f"epoch {epoch}"] = loss.item()""",
+        "result": "[[*view] for view in views.values()]",
+    },
     "objects of classes that one function has defined": {
         "setup": """
     def scaling(factor):
@@ -35,9 +44,13 @@ PROGRAMS = {
         class Wrapper(inner):
             calls = 0
         return Wrapper
-    kinds = [scaling(0.5), scaling(1.5), counted(scaling(0.7)), counted(scaling(1.2))]
+    global Halve
+    class Halve:
+        def __call__(self, loss): return loss / 2
+    hidden, Halve = Halve, counted(scaling(0.9))  # as with a decorator
+    kinds = [scaling(0.5), hidden, counted(scaling(0.7)), counted(scaling(1.2)), scaling(1.5)]
     scales = []""",
-        "head": "        scales.append(kinds[epoch % 4]())",
+        "head": "        scales.append(kinds[epoch % 5]())",
         "loss": "            for scale in scales: loss = scale(loss)",
     },
     "objects whose parts have weak references to them": {

@@ -54,7 +54,11 @@ KEEP = ["keep"]
 """Stands for a part that can't be stored, so that the loading process keeps its own."""
 SUBCLASSED = (dict, OrderedDict, list, set, random.Random)
 """The standard types whose subclasses `encode_subclass` stores."""
-INDIVISIBLE = ("function", "method", "partial", "subclass", "pandas", "object array", "structured array", "csv writer")
+DICT_VIEWS = {type({}.keys()): "keys", type({}.values()): "values", type({}.items()): "items"}
+INDIVISIBLE = (
+    *("function", "method", "partial", "subclass", "pandas"),
+    *("object array", "structured array", "csv writer", "dict view"),
+)
 """The tags of the values of which a process can't keep only a part. If one part can't be stored, it keeps the whole."""
 DECODERS: dict[str, Callable[..., Any]] = {}
 """The decoder of each tag."""
@@ -474,6 +478,17 @@ def encode_code(writer: Writer, value: Any) -> list[Any]:
     if type(value) is functools.partial:
         return ["partial", writer.encode((value.func, value.args, value.keywords, attributes(value)))]
     return _encode_function(writer, value)
+
+
+def encode_dict_view(writer: Writer, view: Any) -> list[Any]:
+    """Encode one of the `DICT_VIEWS`, such as the `fieldnames` that a script has given to a `csv.DictWriter`."""
+    (viewed,) = gc.get_referents(view)
+    return ["dict view", DICT_VIEWS[type(view)], writer.encode(viewed)]
+
+
+@_decodes("dict view")
+def _decode_dict_view(reader: Reader, _: Place, method: str, viewed: Any) -> Any:
+    return {"keys": dict.keys, "values": dict.values, "items": dict.items}[method](reader.decode(viewed))
 
 
 def is_reduction(value: Any) -> bool:

@@ -394,6 +394,8 @@ class RecordWriter(_References, Encoder):
             return record_types.encode_dtype(value)
         if record_types.is_csv_writer(value):
             return record_types.encode_csv_writer(self, value)
+        if cls in record_types.DICT_VIEWS:
+            return record_types.encode_dict_view(self, value)
         if cls is TemporaryDirectory:
             return record_types.encode_temporary_directory(value)
         if record_types.is_reduction(value):
