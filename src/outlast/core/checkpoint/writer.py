@@ -24,6 +24,7 @@ from outlast.core.parallel.devices import set_thread_device
 from outlast.core.run_dir import checkpoint_files
 from outlast.errors import StorageError, UserError
 from outlast.utils.files.atomic_fs import install_dir, staging_dir, writer_progress
+from outlast.utils.files.own_writes import own_writes
 
 STALLED_S = 600.0
 """Seconds for which a checkpoint's files may fail to grow before nothing waits for the write. That includes reading
@@ -261,6 +262,7 @@ def free_bytes(directory: str | Path) -> float:
     return stats.f_bavail * stats.f_frsize if stats.f_blocks else math.inf
 
 
+@own_writes()  # a rank may write into the run directory of rank 0's host, which its own host doesn't know
 def write_checkpoint_files(
     run_dir: str | Path,
     step: int,

@@ -154,3 +154,5 @@ def test_either_node_is_replaced_by_one_with_an_empty_disk(with_store: Nodes) ->
     expected = plain_files(nodes.directory / "plain")
     assert files_in(nodes.disk("c")) == nodes.download() == expected
     assert files_in(nodes.disk("d")) == {name: data for name, data in expected.items() if "1." in name}
+    journals = "".join(file.read_text() for file in nodes.directory.glob("?/runs/*/written/nodes/*/written/*.jsonl"))
+    assert "rank1.log" in journals and ".safetensors" not in journals, "a shard of a checkpoint is no result"

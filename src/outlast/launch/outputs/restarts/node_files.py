@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from outlast.config.context.rank_plan import NodeDisk
 from outlast.core.network.addresses import Endpoint
@@ -58,8 +58,8 @@ class NodeFileServer:
             if "hash" not in arguments:
                 data = json.dumps(self._list(arguments["is_last"])).encode()
                 sock.sendall(len(data).to_bytes(_LENGTH_BYTES) + data)
-            elif path := self._find(arguments["hash"]):
-                with path.open("rb") as file:
+            elif file := self._open(arguments["hash"]):
+                with file:
                     num_bytes = min(arguments["num_bytes"], os.fstat(file.fileno()).st_size)
                     sock.sendall(num_bytes.to_bytes(_LENGTH_BYTES))
                     if num_bytes:
@@ -79,12 +79,20 @@ class NodeFileServer:
             entries = dict[str, Entry]()
             for name, entry in self._builder.build().entries.items():
                 if entry.kind in (*RESULT_KINDS, Kind.UNORDERED):
-                    is_public = name in put_in_place or not is_private(path_of(journal, name))
-                    entries[name] = entry._replace(is_stored=is_public)
+                    with suppress(FileNotFoundError):  # a thread of the script has just renamed or deleted it
+                        is_public = name in put_in_place or not is_private(path_of(journal, name))
+                        entries[name] = entry._replace(is_stored=is_public)
                 elif entry.kind in (Kind.LINK, Kind.DIRECTORY) and name not in prepared_dirs:
                     entries[name] = entry
             self._paths = {entry.hash: path_of(journal, name) for name, entry in entries.items() if entry.hash}
         return entries
+
+    def _open(self, hash: str) -> BinaryIO | None:
+        """Open the version with a hash. A file of the last listing may be gone by now."""
+        with suppress(FileNotFoundError):
+            if path := self._find(hash):
+                return path.open("rb")
+        return None
 
     def _find(self, hash: str) -> Path | None:
         if not self._journal.store:
@@ -131,7 +139,7 @@ class NodeFileClient:
                 with self._received(entry) as file:
                     if entry.equals(file):
                         storage.move(file, "kept", entry.hash)
-                    else:  # a thread of the script is still writing it
+                    else:  # a thread of the script is still writing it, or has removed it
                         del entries[name]
         return entries
 
