@@ -37,6 +37,7 @@ for epoch in range(3):
         fault((epoch, i) == (1, 4))
 finish(model)
 """
+REPLICATED = SHARDED.replace("torch.distributed.fsdp.fully_shard", "nn.parallel.DistributedDataParallel")
 IN_BACKWARD = """
 optimizers = {p: torch.optim.AdamW([p], 0.01) for p in model.cuda().parameters()}
 for p in model.parameters():
@@ -89,8 +90,9 @@ def test_a_loop_of_another_shape_has_its_plain_bits(gpu: Runner, tmp_path: Path,
     assert (tmp_path / "host/result").read_text() == (tmp_path / "plain/result").read_text()
 
 
-def test_a_kill_of_a_sharded_rank_changes_no_bit(gpu: Runner, tmp_path: Path) -> None:
-    write(tmp_path, SHARDED)
+@pytest.mark.parametrize("text", [SHARDED, REPLICATED], ids=["FSDP2", "DDP"])
+def test_a_kill_of_one_of_two_ranks_changes_no_bit(gpu: Runner, tmp_path: Path, text: str) -> None:
+    write(tmp_path, text)
     options = ("--data-parallel=2", "--ranks-per-group=2")
     launch(gpu, tmp_path / "alone", *options)
     assert "verified the resume" in launch(gpu, tmp_path / "killed", *options, FAULTS=str(tmp_path))

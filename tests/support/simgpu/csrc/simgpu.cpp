@@ -7,6 +7,7 @@
 #include <torch/library.h>
 
 #include "collectives.h"
+#include "ddp_timer.h"
 #include "device_interfaces.h"
 #include "fallback.h"
 #include "memory_kernels.h"
@@ -63,6 +64,7 @@ void simgpu_install() {
   at::setHostAllocator(c10::kCUDA, &pinned_allocator);
   // A CUDA build would choose among fused attention kernels, which the simulator doesn't have.
   at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);
+  register_ddp_timer();
   register_fork_handlers();
   register_kernels();
 }
