@@ -28,6 +28,7 @@ from tqdm import tqdm
 
 from outlast.programs.data.positions.inputs import MAX_DRAWS
 from outlast.programs.data.positions.loader_positions import LoaderPositions
+from outlast.programs.data.positions.readers import members_of
 
 Capture = pytest.CaptureFixture[str]
 # The order that an idle loader's sampler has left behind is one of the values that the caller restores.
@@ -197,3 +198,14 @@ def test_only_iterators_over_loaders_count_as_restored() -> None:
         for iterator in iterators:
             next(iterator)
     assert [*map(positions.restores, iterators)] == [True, True, False]
+
+
+def test_the_search_for_iterators_loads_no_item_of_a_lazy_dictionary() -> None:
+    """transformers' `MODEL_MAPPING` is one, whose `items` imports every model, and fails if one can't be imported."""
+
+    class Registry(dict[str, object]):
+        def items(self):
+            raise ImportError
+
+    registry = Registry(loaded=iter(range(3)))
+    assert members_of(registry) == [("loaded", registry["loaded"])]

@@ -90,8 +90,9 @@ def children_of(owner: Any) -> list[tuple[Any, Any]]:
     """Return the objects that an object refers to directly, with their names."""
     if isinstance(owner, _OPAQUE):
         return []
-    if isinstance(owner, dict):
-        return [*itertools.islice(owner.items(), MAX_ITEMS)]
+    if issubclass(type(owner), dict):
+        # A subclass's own `items` may compute its values, as a registry does that imports each of them.
+        return [*itertools.islice(dict.items(owner), MAX_ITEMS)]
     if isinstance(owner, list | tuple | deque):
         return [*enumerate(itertools.islice(owner, MAX_ITEMS))]
     if isinstance(owner, types.MethodType):
