@@ -9,6 +9,7 @@ Existing checkpoints contain this format, so it can't change.
 import argparse
 import copy
 import dataclasses
+import sys
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
@@ -514,6 +515,9 @@ class _Decoder:
 
 def _hashable(key: Any) -> Any:
     """Return a dictionary key with lists converted to tuples; older checkpoints store tuples as lists."""
+    if type(key) is str:
+        # Keys in source code are interned too. Pickle observes identity, so `torch.save` would write other bytes.
+        return sys.intern(key)
     return tuple(map(_hashable, key)) if isinstance(key, list) else key
 
 

@@ -3,6 +3,7 @@
 import dataclasses
 import enum
 import json
+import pickle
 from collections import Counter, OrderedDict, defaultdict, deque
 from pathlib import PosixPath
 from typing import Any, NamedTuple
@@ -125,3 +126,9 @@ def test_a_subclass_of_a_built_in_type_comes_back_with_its_attributes(encoding, 
     value.unit = "m"
     found = ROUND_TRIPS[encoding](value)
     assert description(found) == description(value) and vars(found) == {"unit": "m"}
+
+
+def test_a_restored_state_is_pickled_to_the_same_bytes() -> None:
+    """So a file in which a resumed script saves its optimizer equals that of an undisturbed one."""
+    state = {index: {"step": 1.0, "exp_avg": 0.5} for index in range(2)}
+    assert pickle.dumps(through_a_checkpoint(state)) == pickle.dumps(state)
