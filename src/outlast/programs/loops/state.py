@@ -27,6 +27,7 @@ from outlast.programs.loops.finite_weights import FiniteWeightsCheck
 from outlast.programs.loops.objects import Gradients, find_objects
 from outlast.programs.loops.other_ranks import check_other_ranks
 from outlast.programs.loops.position import POSITION, Position
+from outlast.programs.migrations.tracked_values import deepspeed_internals
 from outlast.programs.state.deepspeed_state import DeepSpeedState, tracker_filters
 from outlast.programs.state.export_restore import export_state, live_tensors, restore_state
 from outlast.programs.state.fingerprint.hyperparameters import short_hash
@@ -95,6 +96,7 @@ class ScriptState:
         scope = self.tracker.program.scope
         scope.filters = {**scope.filters, **tracker_filters(), **objects.fsdp1.tracker_filters()}
         scope.skip(self.deepspeed.partitioned.values())  # each is empty, or a copy of the ranks' shards
+        self.tracker.program.ignored |= dict.fromkeys(deepspeed_internals(self.deepspeed.engine_names), "")
         self.loaded: Position | None = None
         self.stored: StoredState | None = None
         self._tensors = objects.capture().shared

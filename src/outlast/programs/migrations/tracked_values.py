@@ -14,6 +14,14 @@ TRANSFORMERS_HOOK_FLAG = "_output_capturing_hooks_installed"
 
 Releases up to 0.4.0 stored it like any other attribute. A model that gets it back never registers those hooks.
 """
+_DEEPSPEED_INTERNALS = (
+    "timers",
+    "tput_timer",
+    "optimizer.ipg_buckets",
+    "optimizer._hp_optimizer_states_linked",
+    "optimizer._backward_hook_state.post_backward_callback_queued",
+    "optimizer._backward_hook_state.post_backward_callback_graph_task_id",
+)
 
 
 def without_transformers_flag(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -69,3 +77,8 @@ def _without_outermost_frame(fields: Mapping[str, Any], function: str) -> dict[s
     # The name is a whole string, or begins a variable's name. A record's text is JSON within the JSON.
     first_apostrophe = rf"(?<=\")'(?='*{function}\(\)[.\"\\])"
     return json.loads(re.sub(first_apostrophe, "", json.dumps(kept)))
+
+
+def deepspeed_internals(engine_names: Iterable[str]) -> list[str]:
+    """Return the names under which release 0.7.0 has stored what DeepSpeed's engines now leave to each process."""
+    return [f"{engine}.{path}" for engine in engine_names for path in _DEEPSPEED_INTERNALS]

@@ -54,6 +54,7 @@ class DeepSpeedState:
 
     Attributes:
         engines: The engines among those models.
+        engine_names: The tracker's names for them.
         partitioned: The parameters that ZeRO 3 has partitioned, by name.
 
     Raises:
@@ -63,7 +64,9 @@ class DeepSpeedState:
     _outlast_label = "DeepSpeedState"
 
     def __init__(self, model: nn.Module) -> None:
-        self.engines: list[Any] = [module for module in model.modules() if _is_instance(module, _ENGINE)]
+        named = {name: module for name, module in model.named_modules(prefix="model") if _is_instance(module, _ENGINE)}
+        self.engines: list[Any] = [*named.values()]
+        self.engine_names = [*named]
         self._parameters: dict[str, Any] = dict(model.named_parameters("model"))
         self.partitioned = {name: p for name, p in self._parameters.items() if is_partitioned(p)}
         self._stage_3 = [engine.optimizer for engine in self.engines if _is_instance(engine.optimizer, _STAGE_3)]
