@@ -5,6 +5,7 @@ import os
 import random
 import socket
 import ssl
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 
@@ -264,3 +265,28 @@ def test_only_a_distant_connection_asks_for_bbr(is_distant: bool, monkeypatch: p
         connections.set_options(connection)
         algorithm = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0")
         assert algorithm == (b"bbr" if is_distant else b"reno")
+
+
+def test_a_caller_that_has_left_early_breaks_no_later_connection() -> None:
+    """OpenSSL keeps a broken pipe's error for the thread that has met it."""
+    threads = list[threading.Thread]()
+
+    def send_until_broken(connection: socket.socket, arguments: dict) -> None:
+        with connection, suppress(OSError):
+            while True:
+                connection.sendall(bytes(4096))
+        threads.append(threading.current_thread())
+
+    def note_and_echo(connection: socket.socket, arguments: dict) -> None:
+        threads.append(threading.current_thread())
+        echo(connection, arguments)
+
+    sock = listen("127.0.0.1")
+    address = sock.getsockname()
+    with closing(Listener(sock, "a", KEY, services={"send": send_until_broken, "echo": note_and_echo})):
+        with with_tls(address, KEY.client_context()) as early:
+            Greeting("a", "send", encrypts=True).send(early)
+            Greeting.receive(early)
+        eventually(lambda: threads, "the pipe breaks")
+        assert echoes(call(address))
+    assert threads[0] is not threads[1]
