@@ -1,16 +1,18 @@
 """Measure an unchanged DDP script on two nodes, beside torchrun with `--max-restarts` and the script's own checkpoints.
 
-    python -m bench two_nodes [--steps 200] [--step-s 0.1] [--interval 50] [--repeats 3] [--out DIR]
+    python -m bench two_nodes [--step-s 0.2] [--interval 50] [--repeats 3] [--out DIR]
 
 The nodes are network namespaces that share a directory, so this needs root. Both launchers write checkpoints at the
 same interval, and a spare is waiting whenever a node goes away. A node dies by SIGKILL to all its processes, which
-closes its connections, and torchrun's rendezvous is on one that survives. Prints one JSON line, with these values for
-each launcher, and with outlast's divided by torchrun's under "ratio":
+closes its connections, and torchrun's rendezvous is on one that survives.
 
-    step_s          the mean time of an undisturbed step, including the checkpoints
-    rank_death_s    the median time from the death of a rank to the end of the next step
+The two jobs run at the same time and take turns with their faults, so that a busy host slows both alike. Prints one
+JSON line, with a list of each of these values for each launcher, and with the ratios of the medians under "ratio":
+
+    step_s          the mean time of an undisturbed step, over two intervals and including their checkpoints
+    rank_death_s    the time from the death of a rank to the end of the next step
     node_death_s    the same for the death of a node
-    notice_steps    the largest number of steps that were repeated after SIGTERM to a node's launcher
+    notice_steps    the number of steps that were repeated after SIGTERM to a node's launcher, which happens once
 """
 
 import argparse
@@ -50,7 +52,7 @@ def wait_for[T](poll: Callable[[], T | None], what: str) -> T:
     while not (result := poll()):
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out waiting for {what}")
-        time.sleep(0.05)
+        time.sleep(0.5)  # the times come from the logs, and reading those takes CPU time from the jobs
     return result
 
 
@@ -62,6 +64,9 @@ class Job:
         directory: The working directory of all nodes.
         args: The benchmark's options.
         stack: Owns the namespaces and their processes.
+
+    Attributes:
+        values: The measurements so far, by name.
     """
 
     def __init__(self, launcher: str, directory: Path, args: argparse.Namespace, stack: ExitStack) -> None:
@@ -69,6 +74,7 @@ class Job:
         self._directory = directory
         self._args = args
         self._stack = stack
+        self.values = dict[str, list[float]]()
         self._nodes = dict[str, subprocess.Popen[bytes]]()
         (self._switch,) = stack.enter_context(namespaces(1))
         configure(f"ip -n {self._switch} link add br0 up type bridge")
@@ -82,9 +88,15 @@ class Job:
         configure(f"ip -n {name} addr add 10.77.0.{number}/24 dev eth0")
         configure(f"ip -n {name} link set eth0 up")
         env = os.environ | {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+        if self._launcher == "torchrun":
+            # Otherwise a spare waits for an address that the first node publishes only in its first rendezvous.
+            env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
         with (self._directory / f"node{number}.log").open("wb") as log:
             command = [*inside(name), sys.executable, "-m", *self._command(number)]
-            self._nodes[name] = subprocess.Popen(command, cwd=self._directory, env=env, stdout=log, stderr=log)
+            # Linux divides a busy CPU among sessions, and each node stands for a host.
+            self._nodes[name] = subprocess.Popen(
+                command, cwd=self._directory, env=env, stdout=log, stderr=log, start_new_session=True
+            )
         self._stack.callback(self.kill_node, name)
         return name
 
@@ -116,10 +128,6 @@ class Job:
                 os.kill(pid, signal.SIGKILL)
         self._nodes[name].wait()
 
-    def give_notice(self, name: str) -> None:
-        """Send SIGTERM to a node's launcher."""
-        self._nodes[name].terminate()
-
     def victim(self) -> tuple[str, int]:
         """Return a training node other than the first, and its rank's process id."""
         ranks = self.steps()[-1].pids
@@ -148,6 +156,36 @@ class Job:
         self.next_steps(self._args.interval)  # so that each fault follows a new checkpoint
         return first.time_s - started_s, last + 1 - first.number
 
+    def measure_steps(self, first: int, count: int) -> None:
+        """Record the mean time of some steps that follow the one with this index in `steps`."""
+        wait_for(lambda: len(self.steps()) > first + count, "a step")
+        steps = self.steps()
+        self._record("step_s", (steps[first + count].time_s - steps[first].time_s) / count)
+
+    def measure_rank_death(self) -> None:
+        """Kill a rank, and record the pause."""
+        _, pid = self.victim()
+        pause_s, _ = self.recover_from(lambda: os.kill(pid, signal.SIGKILL))
+        self._record("rank_death_s", pause_s)
+
+    def measure_node_death(self) -> None:
+        """Kill a node while a spare waits, and record the pause."""
+        self.add_spare()
+        node, _ = self.victim()
+        pause_s, _ = self.recover_from(lambda: self.kill_node(node))
+        self._record("node_death_s", pause_s)
+
+    def measure_notice(self) -> None:
+        """Send SIGTERM to a node's launcher while a spare waits, and record the number of repeated steps."""
+        self.add_spare()
+        node, _ = self.victim()
+        _, num_repeated = self.recover_from(self._nodes[node].terminate)
+        self._record("notice_steps", num_repeated)
+
+    def _record(self, name: str, value: float) -> None:
+        self.values.setdefault(name, []).append(round(value, 4))
+        print(f"{self._launcher}: {name} {value:.4g}", file=sys.stderr)
+
 
 def _pids(namespace: str) -> list[int]:
     return [*map(int, configure(f"ip netns pids {namespace}").split())]
@@ -161,45 +199,49 @@ def _cpu_s(pids: list[int]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def measure(job: Job, args: argparse.Namespace) -> dict[str, float]:
-    """Return one launcher's values."""
-    job.add_node()
-    job.add_node()
-    job.next_steps(args.interval)
-    steps = job.next_steps(args.steps + 1)
-    step_s = (steps[args.steps].time_s - steps[0].time_s) / args.steps
-    rank_deaths = list[float]()
-    node_deaths = list[float]()
-    repeated = list[int]()
+def measure(jobs: list[Job], args: argparse.Namespace) -> None:
+    """Fill in the jobs' values."""
+    for job in jobs:
+        job.add_node()
+        job.add_node()
+    for job in jobs:
+        job.next_steps(args.interval)
+
+    num_steps = 2 * args.interval
     for _ in range(args.repeats):
-        rank_deaths.append(job.recover_from(lambda: os.kill(job.victim()[1], signal.SIGKILL))[0])
-        job.add_spare()
-        node_deaths.append(job.recover_from(lambda: job.kill_node(job.victim()[0]))[0])
-        job.add_spare()
-        repeated.append(job.recover_from(lambda: job.give_notice(job.victim()[0]))[1])
-    return {
-        "step_s": step_s,
-        "rank_death_s": statistics.median(rank_deaths),
-        "node_death_s": statistics.median(node_deaths),
-        "notice_steps": max(repeated),
-    }
+        firsts = [len(job.steps()) - 1 for job in jobs]
+        for job, first in zip(jobs, firsts, strict=True):
+            job.measure_steps(first, num_steps)
+
+    for repeat in range(args.repeats):
+        in_turn = jobs[::-1] if repeat % 2 else jobs
+        for job in in_turn:
+            job.measure_rank_death()
+        for job in in_turn:
+            job.measure_node_death()
+    for job in jobs:
+        job.measure_notice()
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=200, help="steps over which their time is measured")
-    parser.add_argument("--step-s", type=float, default=0.1, help="time for which each step sleeps")
+    parser.add_argument("--step-s", type=float, default=0.2, help="time for which each step sleeps")
     parser.add_argument("--interval", type=int, default=50, help="steps between checkpoints")
-    parser.add_argument("--repeats", type=int, default=3, help="faults of each kind")
+    parser.add_argument("--repeats", type=int, default=3, help="measurements of each time")
     parser.add_argument("--out", type=Path, help="directory in which to keep the logs")
     args = parser.parse_args()
-    results = dict[str, dict[str, float]]()
-    for launcher in ("outlast", "torchrun"):
-        with results_directory(args.out, launcher) as directory, ExitStack() as stack:
-            results[launcher] = measure(Job(launcher, directory, args, stack), args)
-    times = ("step_s", "rank_death_s", "node_death_s")
-    results["ratio"] = {key: results["outlast"][key] / results["torchrun"][key] for key in times}
-    print(json.dumps({name: {key: round(value, 3) for key, value in each.items()} for name, each in results.items()}))
+    with ExitStack() as stack:
+        jobs = dict[str, Job]()
+        for launcher in ("outlast", "torchrun"):
+            directory = stack.enter_context(results_directory(args.out, launcher))
+            jobs[launcher] = Job(launcher, directory, args, stack)
+        measure([*jobs.values()], args)
+    results = {launcher: job.values for launcher, job in jobs.items()}
+    ratios = {
+        key: round(statistics.median(results["outlast"][key]) / statistics.median(results["torchrun"][key]), 3)
+        for key in ("step_s", "rank_death_s", "node_death_s")
+    }
+    print(json.dumps(results | {"ratio": ratios}))
     return 0
 
 
