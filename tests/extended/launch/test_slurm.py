@@ -18,6 +18,8 @@ from outlast.core.events import last_commit, read_events
 from outlast.core.run_dir import checkpoint_files
 from outlast.launch.helpers.lighthouse import free_port
 from tests.extended.docs.test_clusters import SCRIPT
+from tests.system.launch.multinode.test_unchanged_script import SCRIPT as DDP_SCRIPT
+from tests.system.launch.multinode.test_unchanged_script import files_in, plain_files
 
 STEPS = 400
 START_SOON = "StartTime=now+2"  # Slurm kills a job that restarts in the second in which it was requeued
@@ -166,3 +168,37 @@ def test_a_group_of_two_tasks_is_requeued_at_the_time_limit_of_one(tmp_path: Pat
     finally:
         slurm_output("scancel", job)
     same_bits(run, reference(2, training__steps=40))
+
+
+@pytest.mark.usefixtures("slurm")
+def test_an_unchanged_script_on_two_tasks_loses_no_step_to_a_preemption(tmp_path: Path) -> None:
+    """Slurm signals all processes of the task that has rank 0. The other task waits until that is back."""
+    (tmp_path / "job.sh").write_text((ROOT / "deploy/slurm.sh").read_text().replace("#SBATCH --exclusive\n", ""))
+    pauses = tmp_path / "pauses"
+    pauses.mkdir()
+    (pauses / "10").touch()
+    command = ["sbatch", "--parsable", "--array=0-1", f"--export=ALL,PAUSES={pauses}", "job.sh", str(DDP_SCRIPT)]
+    command += ["--run-dir=run", "--nnodes=2", "--nproc-per-node=1", "--page=off", "--fault_tolerance.interface=lo"]
+    job = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout.strip()
+
+    def output(task: int) -> str:
+        return (tmp_path / f"slurm-{job}_{task}.out").read_text()
+
+    def states() -> list[str]:
+        return slurm_output("squeue", "-h", "--array", "-o", "%T").split()
+
+    try:
+        eventually(lambda: pauses.stat().st_mtime == 10, "the script pauses")
+        first = 0 if "this host runs rank 0" in output(0) else 1
+        slurm_output("scontrol", "requeue", f"{job}_{first}")
+        eventually(lambda: "SIGTERM: " in output(first), "the launcher has the notice")
+        (pauses / "10").unlink()
+        eventually(lambda: "PENDING" in states(), "the task is requeued")
+        eventually(lambda: "COMPLETING" not in states(), "it has ended")
+        for task in (0, 1):
+            slurm_output("scontrol", "update", f"jobid={job}_{task}", START_SOON)
+        eventually(lambda: not states(), "the array ends by itself")
+    finally:
+        slurm_output("scancel", job)
+    assert "resumed from step 10" in output(0) + output(1), output(0) + output(1)
+    assert files_in(tmp_path) == plain_files(tmp_path / "plain")

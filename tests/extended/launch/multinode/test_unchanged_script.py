@@ -25,6 +25,20 @@ def test_a_spare_takes_over_in_a_shared_directory(tmp_path: Path, lost_rank: int
     assert files_in(nodes.disk("c")) == plain_files(tmp_path / "plain")
 
 
+def test_a_notice_to_the_node_of_rank_0_loses_no_step(with_store: Nodes) -> None:
+    nodes = with_store
+    nodes.pause_after(10)
+    nodes.start("a")
+    nodes.start("b")
+    nodes.wait_for_pause(10, checkpoint=8)
+    nodes.start("c")
+    nodes.wait_for_line("c", "this host is a spare")
+    nodes.stop(nodes.host_of(0), 10)
+    nodes.end()
+    assert "resumed from step 10" in nodes.live["c"].output(), nodes.output()
+    assert files_in(nodes.disk("c")) == nodes.download() == plain_files(nodes.directory / "plain")
+
+
 def test_results_that_were_lost_with_a_node_are_named(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, f"--nnodes 2 --run-dir {tmp_path / 'run'}")
     nodes.pause_after(10)
