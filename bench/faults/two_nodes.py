@@ -117,7 +117,8 @@ class Job:
         def is_idle() -> bool:
             before = _cpu_s(_pids(name))
             time.sleep(IDLE_S)
-            return before > 0 and _cpu_s(_pids(name)) - before < 0.05 * IDLE_S
+            # A waiting launcher still probes the other hosts, whereas imports keep a core busy.
+            return before > 0 and _cpu_s(_pids(name)) - before < 0.25 * IDLE_S
 
         wait_for(is_idle, "a spare")
 
