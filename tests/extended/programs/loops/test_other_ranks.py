@@ -25,7 +25,7 @@ for epoch in range(2):
         seen += x.tolist()
         step += 1
         fault(step == 2, number=signal.SIGTERM)
-        fault(step == 7, "kill")
+        fault(step == 8, "kill")
     with open(f"seen-{epoch}-{rank}", "w") as file:
         json.dump(seen, file)
 finish(model)
@@ -35,7 +35,7 @@ SAMPLER = "loader = DataLoader(range(48), 4, sampler=torch.utils.data.Distribute
 
 
 def resume(directory: Path, text: str, before: int, after: int) -> tuple[int, str]:
-    """Stop a script in its second step, and resume it on other ranks, which are killed in its seventh."""
+    """Stop a script in its second step, and resume it on other ranks, which are killed in its eighth."""
     write(directory, text)
     code, out = launch(directory, f"--ranks-per-group={before}")
     assert code == EXIT_STOPPED, out
