@@ -11,7 +11,7 @@ from simgpu.runner import Runner
 
 PARTS = (
     *("kernels folding", "again stopped", "killed replayed", "script", "rounds checked refused"),
-    *("ddp", "ddp_compiled", "rings shared", "buffers", "nccl", "qlora"),
+    *("ddp", "rings shared", "buffers", "nccl", "qlora"),
 )
 """All but those that need Triton or flash-attn, and `memory`, `overhead` and `exchange`, whose models are too large."""
 

@@ -69,6 +69,7 @@ def one_step(rank):
     build(rank)[1].step()
 
 def with_global_model(rank, name):
+    torch.manual_seed(7)
     fit(SHARED, torch.optim.SGD(SHARED.parameters(), 0.1))
     report(name, SHARED.weight.tolist())
 
@@ -82,8 +83,8 @@ def with_variable(rank):
 
 SETTING = os.environ.get("SETTING")
 
-torch.manual_seed(7)
-SHARED = torch.nn.Linear(4, 1)
+SHARED = torch.nn.Linear(4, 1, bias=False)
+torch.nn.init.ones_(SHARED.weight)
 os.registered = [*getattr(os, "registered", ()), "once"]  # stands for a library's registry
 
 if __name__ == "__main__":

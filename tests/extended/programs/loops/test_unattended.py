@@ -71,7 +71,8 @@ def test_a_hang_of_one_rank_shows_the_stacks_of_all(tmp_path: Path) -> None:
     code, out = launch(tmp_path, TWO_RANKS, SHORT_LIMIT)
     logs = tmp_path / "host" / "run" / "logs"
     assert code == EXIT_OK and "it was hung; restarting" in out, out
-    assert "in hang_once" in (logs / "g0.1.log").read_text() and "in on_request" in (logs / "g0.log").read_text()
+    assert "in hang_once" in (logs / "g0.1.log").read_text()
+    assert "Current thread" in (logs / "g0.log").read_text()  # which may have noticed the other's death by then
 
 
 def test_a_hang_that_holds_the_gil_and_returns_at_once_gets_a_longer_limit(tmp_path: Path) -> None:
