@@ -150,6 +150,8 @@ class HostPool(ReplicaPool):
     def leave_run(self, end: LaunchResult) -> None:
         """Leave the roster. If the other hosts wait for this one to store the results, tell them whether it has."""
         result = restart_policy.end_of_run(g.outcome for g in self.groups) if self.groups else None
+        if self._role and end.code == EXIT_STOPPED and any(group.terminate for group in self.groups):
+            result = None  # this host may have been preempted, so the others wait for its replacement
         with contextlib.suppress(OSError, StorageError):  # the others then find this host lost
             if self._awaits_result and end.code in (EXIT_OK, EXIT_FAILED):
                 code = EXIT_FAILED_AFTER_TRAINING if end.code else EXIT_OK

@@ -1,6 +1,8 @@
 """Further ways in which an unchanged script meets several hosts."""
 
+import os
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -39,6 +41,20 @@ def test_a_notice_to_the_node_of_rank_0_loses_no_step(with_store: Nodes) -> None
     assert files_in(nodes.disk("c")) == nodes.download() == plain_files(nodes.directory / "plain")
 
 
+def test_a_host_waits_for_the_replacement_of_one_that_had_a_notice(with_store: Nodes) -> None:
+    nodes = with_store
+    nodes.pause_after(10)
+    nodes.start("a")
+    nodes.start("b")
+    nodes.wait_for_pause(10, checkpoint=8)
+    first = nodes.host_of(0)
+    nodes.stop(nodes.host_of(1), 10)
+    nodes.start("c")
+    nodes.end()
+    assert "resumed from step 10" in nodes.live[first].output(), nodes.output()
+    assert files_in(nodes.disk(first)) == nodes.download() == plain_files(nodes.directory / "plain")
+
+
 def test_results_that_were_lost_with_a_node_are_named(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, f"--nnodes 2 --run-dir {tmp_path / 'run'}")
     nodes.pause_after(10)
@@ -61,6 +77,7 @@ def test_the_nodes_may_change_places_between_launches(with_store: Nodes) -> None
     first = nodes.host_of(0)
     second = nodes.host_of(1)
     nodes.stop(second, 10)
+    os.kill(nodes.live[first].pid, signal.SIGTERM)
     nodes.end(143)
     (checkpoints,) = nodes.disk(first).glob("runs/*/checkpoints")
     shutil.rmtree(checkpoints)  # they would give that host rank 0 again
