@@ -6,7 +6,6 @@ If the model is sharded, each rank hashes, saves and sends its own shards.
 
 import hashlib
 import json
-import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,7 +16,7 @@ import xxhash
 from torch import Tensor, nn
 from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
-from torch.distributed.checkpoint.state_dict_loader import load
+from torch.distributed.checkpoint.state_dict_loader import _load_state_dict
 
 from outlast.core.checkpoint.piecewise_reader import PiecewiseReader
 from outlast.core.gradients.numerics.tensor_hash import byte_chunks, flat_bytes, host_bytes, state_inputs
@@ -25,8 +24,6 @@ from outlast.core.parallel import Ranks
 from outlast.core.parallel.shards import full_tensor, local
 from outlast.core.run_dir import checkpoint_files
 from outlast.errors import DataError
-
-warnings.filterwarnings("ignore", "torch.distributed is disabled")  # raised when a single process reads or writes
 
 
 def named_state(model: nn.Module, optimizer: torch.optim.Optimizer | None = None) -> dict[str, Tensor]:
@@ -216,7 +213,8 @@ class SavedCheckpoint:
         _check_layout({name: (tuple(t.shape), t.dtype) for name, t in state.items()}, stored, str(self.path))
         with torch.no_grad():
             if filled := {name: t for name, t in state.items() if t.numel()}:
-                load(filled, storage_reader=PiecewiseReader(str(self.path)), no_dist=True)
+                # DCP's public `load` warns of `no_dist`, and the script's own filters would decide what that does.
+                _load_state_dict(filled, PiecewiseReader(str(self.path)), no_dist=True)
 
     def load_model(self, model: nn.Module) -> None:
         """Load the checkpoint's weights into a model.

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.default_planner import DefaultSavePlanner, create_default_local_save_plan
 from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageWriter
 from torch.distributed.checkpoint.planner import SavePlan, SavePlanner, TensorWriteData, WriteItem
-from torch.distributed.checkpoint.state_dict_saver import save
+from torch.distributed.checkpoint.state_dict_saver import _save_state_dict
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
@@ -60,7 +60,8 @@ class CheckpointTensors:
             size += num_bytes // ranks.size
         writer = _StreamingWriter(directory, numbers, ranks.rank, self._shards)
         planner = _FixedPlanner(self._plan)
-        save({}, storage_writer=writer, planner=planner, process_group=ranks.group, no_dist=ranks.size == 1)
+        # DCP's public `save` warns of `no_dist`, and the script's own filters would decide what that does.
+        _save_state_dict({}, writer, planner=planner, process_group=ranks.group, no_dist=ranks.size == 1)
         return writer.paths
 
     def release(self) -> None:

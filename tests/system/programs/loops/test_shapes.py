@@ -336,3 +336,12 @@ def test_each_fold_with_manual_updates_is_a_training(tmp_path: Path) -> None:
 
 def test_a_loop_with_a_single_pass_for_each_manual_update_is_left_out(tmp_path: Path) -> None:
     assert [site.scope for site in Script(tmp_path, MANUAL["engine"]).plan.nests[0]] == ["", ""]
+
+
+def test_a_script_may_turn_all_warnings_into_errors(tmp_path: Path) -> None:
+    script = Script(tmp_path, f"{SETUP}\nimport warnings\nwarnings.simplefilter('error')\n{EPOCHS}\nfinish(model)")
+    outcomes = [script.run(4, fault_after=11), script.run(4)]
+    output = "".join(each.output for each in outcomes)
+    assert [each.code for each in outcomes] == [KILLED, EXIT_OK], output
+    assert "verified the resume" in output and "warning" not in output.lower(), output
+    assert outcomes[1].result == script.expected
