@@ -20,6 +20,7 @@ import pandas as pd
 import pytest
 import torch
 
+from outlast.programs.state.tracking import views
 from outlast.programs.state.tracking.objects import Scope
 from outlast.programs.state.tracking.ownership import ClockReadings
 from outlast.programs.state.tracking.records import Record, RecordReader, RecordWriter
@@ -259,6 +260,20 @@ def test_an_object_with_a_lock_is_stored_by_its_own_methods() -> None:
 
     result = restarted(SimpleNamespace(), train).guarded
     assert result.count == 3 and not result.lock.locked()
+
+
+def test_the_work_for_such_objects_grows_only_with_their_number(monkeypatch: pytest.MonkeyPatch) -> None:
+    program = SimpleNamespace(known=[np.zeros(2) for _ in range(50)])
+    snapshot = complete_snapshot(program)
+    program.new = [Guarded() for _ in range(50)]
+    for number, each in enumerate(program.new):
+        each.count = np.full(2, number)
+
+    examined = list[Any]()
+    allocation_of = views._allocation
+    monkeypatch.setattr(views, "_allocation", lambda value: examined.append(value) or allocation_of(value))
+    assert not any(record.problem for record in records_of(snapshot))
+    assert len(examined) < 500
 
 
 def make_counter() -> tuple[Callable[[int], int], Callable[[], int]]:

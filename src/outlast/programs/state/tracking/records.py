@@ -510,6 +510,7 @@ class RecordWriter(_References, Encoder):
     def _can_store(self, members: Mapping[str, Any], owner: Any) -> bool:
         """Return whether some attributes of an object can be encoded completely. This writer's state doesn't change."""
         trial = RecordWriter(self.snapshot, self._saved, self._clocks, self._at, self._verified)
+        trial._known_memory = self._known_memory  # or each trial would examine the whole snapshot again
         trial._begin_record(self._name, is_history=True)
         trial._earlier = self._earlier | self._seen
         trial._earlier[id(owner)] = owner, KEEP, {}
@@ -544,7 +545,13 @@ class RecordWriter(_References, Encoder):
     def _memory(self) -> Any:
         from outlast.programs.state.tracking.views import SharedMemory
 
-        return SharedMemory([*self._saved.values(), *(entry.value for entry in self.snapshot.entries.values())])
+        return SharedMemory(self._known_memory)
+
+    @cached_property
+    def _known_memory(self) -> dict[Any, list[Any]]:
+        from outlast.programs.state.tracking.views import by_allocation
+
+        return by_allocation([*self._saved.values(), *(entry.value for entry in self.snapshot.entries.values())])
 
     def encode_elements(self, value: Any) -> Any:
         """Return the elements of a tensor or array as JSON."""

@@ -2,7 +2,7 @@
 
 import bisect
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -14,24 +14,30 @@ from outlast.core.gradients.numerics.tensor_hash import dtype_named
 from outlast.programs.state.tracking.snapshot import is_readable
 
 
+def by_allocation(values: Iterable[Any]) -> dict[Any, list[Any]]:
+    """Return the tensors and arrays among some objects, grouped by the memory that they are part of."""
+    groups = defaultdict[Any, list[Any]](list)
+    for value in values:
+        if issubclass(type(value), Tensor | np.ndarray) and (allocation := _allocation(value)):
+            groups[allocation].append(value)
+    return groups
+
+
 class SharedMemory:
     """Finds out which new tensors and arrays must be stored as views of others.
 
     Args:
-        known: Objects that every process has.
+        known: The result of `by_allocation` for the objects that every process has.
 
     Attributes:
         owners: For each allocation in which new values overlap, the value that spans them. After one is found, the
             values must be passed to `base_of` again.
     """
 
-    def __init__(self, known: Iterable[Any]) -> None:
-        self._known = defaultdict[Any, list[Any]](list)
+    def __init__(self, known: Mapping[Any, list[Any]]) -> None:
+        self._known = known
         self._copied = defaultdict(list)
         self.owners = dict[Any, Any]()
-        for value in known:
-            if issubclass(type(value), Tensor | np.ndarray) and (allocation := _allocation(value)):
-                self._known[allocation].append(value)
 
     def base_of(self, value: Any) -> tuple[Any, list[Any] | None] | None:
         """Return what a value overlaps, and the arguments for `make_view` if it lies within that. None for a copy."""
@@ -47,7 +53,7 @@ class SharedMemory:
             copied.append(value)
             return None
         (low, high) = _extent(value)
-        known = [base for base in self._known[allocation] if _overlaps(base, low, high)]
+        known = [base for base in self._known.get(allocation, ()) if _overlaps(base, low, high)]
         if known:
             return max(((base, _layout(value, base)) for base in known), key=lambda pair: pair[1] is not None)
         index = bisect.bisect_left(copied, high, key=lambda each: _extent(each)[0])
