@@ -394,3 +394,23 @@ def test_a_new_host_gets_the_models_in_the_scripts_own_cache_directory(
     scenario.finish()
     assert "warning" not in scenario.output and "doesn't get" not in scenario.output, scenario.output
     assert sorted(int(each.stem) for each in (home / ".cache/mine/saves").iterdir()) == [3, 6, 9, 12]
+
+
+def test_a_cache_in_the_home_directory_stays_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = """
+        cache = Path.home() / ".data" / "rows"
+        if not cache.exists():
+            cache.mkdir(parents=True)
+            (cache / "names.txt").write_text("a b")
+            torch.save(torch.ones(2), cache / "values.pt")
+        assert torch.load(cache / "values.pt").sum() == 2
+    """
+    scenario = Scenario(tmp_path, loop(before, "append('log.txt', step)"))
+    home = tmp_path / "home"
+    home.mkdir()
+    monkeypatch.setenv("HOME", str(home))
+    expected = scenario.run_plainly()
+    shutil.rmtree(home / ".data")
+    scenario.kill_at(7)
+    scenario.assert_equal(scenario.finish(), expected)
+    assert "Traceback" not in scenario.output, scenario.output

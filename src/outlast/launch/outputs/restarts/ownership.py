@@ -11,7 +11,7 @@ from pathlib import Path
 
 from outlast.launch.outputs.history import History
 from outlast.launch.outputs.journal import Journal
-from outlast.launch.outputs.names import Namer, path_of, upwards
+from outlast.launch.outputs.names import Namer, path_of, root_of, temporary_root, upwards
 from outlast.launch.outputs.records import FileVersion, Finding, Role, version_of
 from outlast.launch.outputs.restarts.storage import SMALL_BYTES, is_directory
 from outlast.utils.files.open_files import FileId, file_id, files_with_writers
@@ -26,6 +26,7 @@ class RunFiles:
         prepared: The other files and links.
         directories: The directories that the program has created.
         caches: The prepared files that the program has looked for or read.
+        in_libraries: The prepared files in libraries' caches, where only the writes of tensors are seen.
         logs: The files that it has appended to, or has held open at a checkpoint.
         models: The files with tensors.
         written: The files that it was seen to write on this disk.
@@ -38,6 +39,7 @@ class RunFiles:
     prepared: set[str]
     directories: set[str]
     caches: set[str]
+    in_libraries: set[str]
     logs: set[str]
     models: set[str]
     written: set[str]
@@ -60,11 +62,13 @@ class RunFiles:
         candidates = history.owned - history.written_in_training - history.results  # the rest needs no look at the disk
         prepared = {path for path in candidates if is_prepared(path, history, version_of(path))}
         results = names(history.owned - prepared) - shared
+        in_libraries = {path for path in prepared if root_of(path, history.excluded) and not temporary_root(path)}
         return cls(
             results,
             prepared=names(prepared) - results - shared,
             directories=names(history.created_dirs),
             caches=names(history.consulted | (prepared if history.consumed else set())),
+            in_libraries=names(in_libraries),
             logs=names(history.logs) | history.log_transfers.keys(),
             models=names(history.tensor_files),
             written=names(history.written),
@@ -144,7 +148,9 @@ def names_to_hide(journal: Journal, files: RunFiles, hides_caches: bool) -> list
             continue
         if hides_caches or (may_hide(name, path) and not is_large_cache(name, path)):
             hidden_dirs.add(name)
-    loose = (files.results | files.prepared) if hides_caches else files.results
+    # The other files of a library's cache stay, and without these they would pass for a complete one.
+    prepared = files.prepared - files.in_libraries
+    loose = (files.results | prepared) if hides_caches else files.results
     loose = {name for name in loose if hidden_dirs.isdisjoint(upwards(name)) and is_file(path_of(journal, name))}
     return sorted(hidden_dirs | loose)
 
