@@ -265,7 +265,7 @@ def test_an_object_with_a_lock_is_stored_by_its_own_methods() -> None:
 def test_the_work_for_such_objects_grows_only_with_their_number(monkeypatch: pytest.MonkeyPatch) -> None:
     program = SimpleNamespace(known=[np.zeros(2) for _ in range(50)])
     snapshot = complete_snapshot(program)
-    program.new = [Guarded() for _ in range(50)]
+    program.new = list[Any](Guarded() for _ in range(50))
     for number, each in enumerate(program.new):
         each.count = np.full(2, number)
 
