@@ -12,13 +12,18 @@ from tests.system.launch.multinode.test_unchanged_script import Nodes, files_in,
 __all__ = ["with_store"]
 
 
-@pytest.mark.parametrize("lost_rank", [0, 1])
-def test_a_spare_takes_over_in_a_shared_directory(tmp_path: Path, lost_rank: int) -> None:
-    nodes = Nodes(tmp_path, f"--nnodes 2 --run-dir {tmp_path / 'run'}", is_shared=True)
+def train_until_step_10(nodes: Nodes) -> None:
+    """Start the hosts a and b, and wait until their script pauses two steps after a checkpoint."""
     nodes.pause_after(10)
     nodes.start("a")
     nodes.start("b")
     nodes.wait_for_pause(10, checkpoint=8)
+
+
+@pytest.mark.parametrize("lost_rank", [0, 1])
+def test_a_spare_takes_over_in_a_shared_directory(tmp_path: Path, lost_rank: int) -> None:
+    nodes = Nodes(tmp_path, f"--nnodes 2 --run-dir {tmp_path / 'run'}", is_shared=True)
+    train_until_step_10(nodes)
     nodes.start("c")
     nodes.wait_for_line("c", "this host is a spare")
     nodes.kill(nodes.host_of(lost_rank))
@@ -29,10 +34,7 @@ def test_a_spare_takes_over_in_a_shared_directory(tmp_path: Path, lost_rank: int
 
 def test_a_notice_to_the_node_of_rank_0_loses_no_step(with_store: Nodes) -> None:
     nodes = with_store
-    nodes.pause_after(10)
-    nodes.start("a")
-    nodes.start("b")
-    nodes.wait_for_pause(10, checkpoint=8)
+    train_until_step_10(nodes)
     nodes.start("c")
     nodes.wait_for_line("c", "this host is a spare")
     nodes.stop(nodes.host_of(0), 10)
@@ -43,10 +45,7 @@ def test_a_notice_to_the_node_of_rank_0_loses_no_step(with_store: Nodes) -> None
 
 def test_a_host_waits_for_the_replacement_of_one_that_had_a_notice(with_store: Nodes) -> None:
     nodes = with_store
-    nodes.pause_after(10)
-    nodes.start("a")
-    nodes.start("b")
-    nodes.wait_for_pause(10, checkpoint=8)
+    train_until_step_10(nodes)
     first = nodes.host_of(0)
     nodes.stop(nodes.host_of(1), 10)
     nodes.start("c")
@@ -57,10 +56,7 @@ def test_a_host_waits_for_the_replacement_of_one_that_had_a_notice(with_store: N
 
 def test_results_that_were_lost_with_a_node_are_named(tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, f"--nnodes 2 --run-dir {tmp_path / 'run'}")
-    nodes.pause_after(10)
-    nodes.start("a")
-    nodes.start("b")
-    nodes.wait_for_pause(10, checkpoint=8)
+    train_until_step_10(nodes)
     nodes.kill(nodes.host_of(0))
     nodes.go_on(10)
     nodes.start("c")
@@ -70,10 +66,7 @@ def test_results_that_were_lost_with_a_node_are_named(tmp_path: Path) -> None:
 
 def test_the_nodes_may_change_places_between_launches(with_store: Nodes) -> None:
     nodes = with_store
-    nodes.pause_after(10)
-    nodes.start("a")
-    nodes.start("b")
-    nodes.wait_for_pause(10, checkpoint=8)
+    train_until_step_10(nodes)
     first = nodes.host_of(0)
     second = nodes.host_of(1)
     nodes.stop(second, 10)
