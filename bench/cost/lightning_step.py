@@ -5,10 +5,11 @@
 Trains a classifier with a torchmetrics object on one thread. `mlp` has three layers with BatchNorm, and shows the fixed
 cost of a step. `resnet` is ResNet-18. `lora` has the 2,665 modules of a 7B Llama with LoRA, but a width of 16, and
 shows the cost that grows with the number of modules. Of several groups, the leader is measured. The plain and the
-launched script take turns. Prints one line:
+launched scripts take turns. Prints one line:
 
-    plain, float   median CPU time of a step in milliseconds: `python`, and `outlast launch --data-parallel 1`
-    float_ratio    relative to the plain steps of the same turn: median, first and third quartile
+    plain, alone, float   median CPU time of a step in milliseconds: `python`, `outlast launch` without flags, and
+                          `outlast launch --data-parallel 1`
+    NAME_ratio            relative to the plain steps of the same turn: median, first and third quartile
 """
 
 import argparse
@@ -33,7 +34,7 @@ def main() -> None:
     steps_per_turn = STEPS_PER_TURN[args.model]
     arguments = [args.model, args.turns * steps_per_turn, steps_per_turn, args.accumulation]
     flags = ["--data-parallel=1", f"--groups={args.groups}", f"--fault_tolerance.min_replica_size={args.groups}"]
-    seconds = measure_turns(script, arguments, {"plain": None, "float": flags}, args.turns)
+    seconds = measure_turns(script, arguments, {"plain": None, "alone": [], "float": flags}, args.turns)
     print(json.dumps(summarize_turns(seconds, steps_per_turn) | vars(args)))
 
 

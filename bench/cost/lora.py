@@ -16,7 +16,7 @@ import json
 
 from bench.common.cpu_time_comparison import measure_turns, summarize_turns
 
-FLAGS = {"plain": None, "float": [], "exact": ["--training.accumulation=exact"]}
+FLAGS = {"plain": None, "alone": [], "float": ["--data-parallel=1"], "exact": ["--training.accumulation=exact"]}
 """The launcher's flags for each variant."""
 
 SCRIPT = """

@@ -154,6 +154,8 @@ def train_lightning() -> None:
         chosen.append(callbacks.TQDMProgressBar())
     logger = loggers.CSVLogger("logs")
     trainer = lightning.Trainer(
+        devices=2 if "ddp" in FEATURES or "ddp_spawn" in FEATURES else "auto",
+        strategy="ddp_spawn" if "ddp_spawn" in FEATURES else "auto",
         max_epochs=4,
         callbacks=chosen,
         logger=[logger, loggers.TensorBoardLogger("board")],

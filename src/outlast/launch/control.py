@@ -13,6 +13,7 @@ from outlast.errors import EXIT_OK, ConfigError, UnavailableError
 from outlast.launch.command_line.options import MAX_GROUPS, read_join_options, read_kill_options, read_leave_options
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.helpers import ipc
+from outlast.launch.loop_watcher import describe_conflict
 from outlast.launch.replicas import restart_policy
 from outlast.launch.replicas.host_ports import check_enough_ports
 from outlast.launch.replicas.replica_pool import ReplicaPool
@@ -111,6 +112,8 @@ class ControlServer:
             raise ConfigError(
                 f"cannot add {requested!r} groups to the current {present}: at most {MAX_GROUPS} in total"
             )
+        if (loops := pool.loops) and loops.nests and present + len(numbers) > 1:
+            raise ConfigError(describe_conflict(loops, "only one group can run that"))
         shared = self._options.with_others or self._options.lighthouse
         if shared and max(numbers) >= pool.numbers.start + REPLICA_IDS_PER_LAUNCHER:  # those are another launch's
             raise ConfigError(

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from outlast.config.context.loop_plan import LoopPlan
+from outlast.config.context.loop_plan import LoopPlan, trainer_of
 from outlast.config.context.placement import Local
 from outlast.config.context.remedies import ONE_HOST_REMEDY
 from outlast.config.settings import with_values
@@ -33,14 +33,19 @@ from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.messages.formatting import pluralize
 
 _PORT = "port its loop to outlast.run, as `outlast docs own-loop` shows"
-_TRAINER_PACKAGES = ("transformers", "lightning.pytorch", "pytorch_lightning")
+_NO_POOL = (
+    "this run resumes its trainer unchanged, on one group, so no pool can share its steps: continue without one, or "
+    "get its newest weights with `outlast download STORE DIR --weights` and start a new run from them in another "
+    "store. A run that begins with --data-parallel N, which may be 1, can be joined later"
+)
 
 
 def first_plan(options: LaunchOptions, run_dir: Path, is_in_use: bool = False) -> LoopPlan | None:
     """Return the plan with which a launch begins, or None if its ranks don't look for loops.
 
     A run that has a checkpoint keeps its plan, or its lack of one. Any other may have been edited, and begins anew,
-    unless its directory `is_in_use` by another launcher of its pool.
+    unless its directory `is_in_use` by another launcher of its pool. Without the options of a pool, a new run resumes
+    a transformers or Lightning trainer as an unchanged loop too.
 
     Raises:
         UserError: The run has loops that this launch can't resume, or its store can't be read.
@@ -54,30 +59,29 @@ def first_plan(options: LaunchOptions, run_dir: Path, is_in_use: bool = False) -
     has_checkpoint = bool(checkpoint_files.checkpoint_steps(run_dir))
     if not has_checkpoint and (store := options.config.checkpoint.store):
         has_checkpoint = bool(read_if_usable(store, lambda: _adopt_stored_plan(store, run_dir)))
+    new_plan = LoopPlan(obstacle=obstacle, includes_trainers=not options.has_pool_options)
     if not has_checkpoint and is_in_use:
-        return read_loop_plan(run_dir) or LoopPlan(obstacle=obstacle)
+        return read_loop_plan(run_dir) or new_plan
     if not has_checkpoint:
         (run_dir / LOOPS).unlink(missing_ok=True)
-        return LoopPlan(obstacle=obstacle)
+        return new_plan
     plan = read_loop_plan(run_dir) or (LoopPlan(obstacle=obstacle) if script_options.find_loops else None)
     if plan and plan.spawned_ranks and options.nodes > 1:
         raise ConfigError(f"this run's script spawns its ranks, which {ONE_HOST_REMEDY}")
     if plan and plan.nests and obstacle:
-        raise ConfigError(_describe_conflict(plan, obstacle))
+        raise ConfigError(describe_conflict(plan, obstacle))
+    # A script's own loop can only have spares, but the hosts of a trainer would be expected to share its steps.
+    wants_pool = options.with_others and options.nodes == 1 and not script_options.find_loops
+    if plan and wants_pool and any(map(trainer_of, plan.nests)):
+        raise ConfigError(_NO_POOL)
     return plan
 
 
-def _describe_conflict(plan: LoopPlan, obstacle: str) -> str:
-    """Return the message for a launch that can't resume a stored run's loops."""
-    trainers = tuple(f"{package}." for package in _TRAINER_PACKAGES)
-    if not any(site.module.startswith(trainers) for nest in plan.nests for site in nest):
-        return f"this run's script trains in its own loop, but {obstacle}"
-    return (
-        "this run resumes its trainer unchanged, on one group, so no pool can share its steps: omit the options for "
-        "several groups, or get its newest weights with `outlast download STORE DIR --weights` and start a new run "
-        "from them in another store. A run that begins with --data-parallel N, and without --find-loops, can be joined "
-        "if groups can share its trainer's steps"
-    )
+def describe_conflict(plan: LoopPlan, obstacle: str) -> str:
+    """Return the message for options or a request under which a run's loops can't be resumed."""
+    if any(map(trainer_of, plan.nests)):
+        return _NO_POOL
+    return f"this run's script trains in its own loop, but {obstacle}"
 
 
 def describe_obstacle(options: LaunchOptions) -> str:

@@ -201,7 +201,7 @@ def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, director
     from safetensors.torch import save_file
 
     from outlast.core.checkpoint.flat_shards import FLAT_SHARDS, with_joined_shards
-    from outlast.core.checkpoint.state_dict import SavedCheckpoint
+    from outlast.core.checkpoint.state_dict import TRAINER_MODEL, SavedCheckpoint
 
     with tempfile.TemporaryDirectory(dir=directory) as run_dir:
         path = checkpoint_files.checkpoint_path(run_dir, step)
@@ -216,5 +216,9 @@ def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, director
         if FLAT_SHARDS in saved.meta:
             weights = with_joined_shards(saved, weights)
     weights = {name.removeprefix("model."): tensor for name, tensor in weights.items()}
+    if TRAINER_MODEL in saved.meta:
+        prefix = f"{saved.meta[TRAINER_MODEL]}."
+        # If a wrapper's `state_dict()` has other names than its modules, all weights keep theirs.
+        weights = {name.removeprefix(prefix): t for name, t in weights.items() if name.startswith(prefix)} or weights
     save_file(weights, directory / "model.safetensors", {"format": "pt"})
     return f"the model of step {step} ({pluralize(len(weights), 'tensor')}; a checkpoint may omit frozen ones)"

@@ -53,10 +53,17 @@ class ProbeSite:
 Nest = tuple[LoopSite, ...]
 """The loops that are open at an update, outermost first. They may lie in several functions and modules."""
 
+_TRAINERS = {"transformers.": "transformers", "lightning.pytorch.": "Lightning", "pytorch_lightning.": "Lightning"}
+
+
+def trainer_of(nest: Nest) -> str:
+    """Return the name of the library whose `Trainer` has a nest's outermost loop, or ""."""
+    return next((name for prefix, name in _TRAINERS.items() if nest[0].module.startswith(prefix)), "")
+
 
 @dataclass(frozen=True)
 class LoopPlan:
-    """What a rank does about an update that neither `outlast.run` nor a supported trainer makes.
+    """What a rank does about an update that neither `outlast.run` nor a trainer's integration makes.
 
     Attributes:
         nests: The loops that are known to train. A rank makes these resumable, and looks for further ones.

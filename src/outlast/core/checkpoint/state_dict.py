@@ -25,6 +25,9 @@ from outlast.core.parallel.shards import full_tensor, local
 from outlast.core.run_dir import checkpoint_files
 from outlast.errors import DataError
 
+TRAINER_MODEL = "trainer_model"
+"""The entry of an unchanged loop's metadata that has the name of its trainer's model among all of its modules."""
+
 
 def named_state(model: nn.Module, optimizer: torch.optim.Optimizer | None = None) -> dict[str, Tensor]:
     """Return every tensor that training changes, sorted by name. Tied parameters appear once.

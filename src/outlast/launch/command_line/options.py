@@ -49,6 +49,15 @@ from outlast.utils.user_program import Program
 
 MAX_GROUPS = 1000
 MAX_RANKS = 1000
+_POOL_KEYS = (
+    "data_parallel",
+    "groups",
+    "training.accumulation",
+    "fault_tolerance.group_size",
+    "fault_tolerance.codec",
+    "fault_tolerance.recheck",
+)
+"""The options and settings that are those of a pool, whatever value they are given."""
 
 
 @dataclass(frozen=True)
@@ -131,6 +140,19 @@ class LaunchOptions:
     def has_one_spanning_group(self) -> bool:
         """Whether a script runs as a single group on several hosts, as it would under torchrun."""
         return self.is_script and self.nodes > 1 and self.groups == 1
+
+    @property
+    def has_pool_options(self) -> bool:
+        """Whether an option or a setting is given that only matters if groups share a script's steps."""
+        ft = self.config.fault_tolerance
+        has_other_groups = bool(ft.lighthouse) or not (self.nodes > 1 or isinstance(self.placement, Local))
+        if has_other_groups or self.groups > 1 or ft.min_replica_size > 1 or ft.semi_sync_method:
+            return True
+        if self.origins.get("data_parallel") is Origin.STORED:  # an earlier launch of the run has given it
+            return True
+        if any(self.origins.get(key, Origin.DEFAULT).is_explicit for key in _POOL_KEYS):
+            return True
+        return self.script_options.has_integration_arguments
 
     @property
     def has_own_run_dir(self) -> bool:

@@ -223,6 +223,11 @@ class ReplicaPool:
         self._fork_server.set_script_variables(variables)
         self._fork_server_due_s = 0.0
 
+    @property
+    def loops(self) -> LoopPlan | None:
+        """What the groups know about the script's own loops."""
+        return self._job.plan.loops
+
     def add(self, numbers: Sequence[int]) -> None:
         """Add groups with these numbers, replacing any earlier groups that had them."""
         for number in numbers:
@@ -586,7 +591,7 @@ class ReplicaPool:
         step = progress.reached.get(group.incarnation, 0) + 1
         commits = progress.committed[group.incarnation]
         # Other programs may have peers, with which the cause may lie.
-        has_own_loops = bool(self._job.plan.loops and self._job.plan.loops.nests)
+        has_own_loops = bool(self.loops and self.loops.nests)
         raised = group.raised if has_own_loops else None
         program = progress.programs.get(group.incarnation)
         group.failures = group.failures.add(restart_policy.Failure(code, step, commits, timed_out, raised, program))

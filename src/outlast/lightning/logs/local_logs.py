@@ -77,12 +77,16 @@ def csv_restorer(logger: Any) -> Callable[[], bool]:
     return restore
 
 
-def keeping_csv_files(root: str) -> AbstractContextManager[None]:
+def keeping_csv_files(root: str, unless: Callable[[], bool] = lambda: False) -> AbstractContextManager[None]:
     """Return a context manager in which a `CSVLogger` that is opened continues its file, instead of deleting it."""
+    writer_class = import_module(f"{root}.loggers.csv_logs").ExperimentWriter.__base__
+    delete_file = writer_class._check_log_dir_exists
 
     def read_header(writer: Any) -> None:
+        if unless():
+            delete_file(writer)
+            return
         with suppress(OSError), writer._fs.open(writer.metrics_file_path, "r", newline="") as file:
             writer.metrics_keys = next(csv.reader(file), [])
 
-    writer_class = import_module(f"{root}.loggers.csv_logs").ExperimentWriter.__base__
     return replaced(writer_class, "_check_log_dir_exists", read_header)

@@ -43,6 +43,8 @@ def watch_new_trainers(root: str, runs_alone: Callable[[], bool]) -> None:
             initialize(self, *args, **kwargs)
             if not runs_alone():
                 _adapt_strategy(self.strategy)
+            elif inherits(self.strategy.launcher, ["_MultiProcessingLauncher"]):
+                self.strategy._launcher = None  # "ddp_spawn" and "ddp_fork" would start all ranks again in each rank
 
     def resolve_for_group(self: Any) -> None:
         _report_devices(self)
@@ -136,6 +138,15 @@ def use_group_ranks(trainer: Any) -> None:
             f"outlast: warning: this process computes the batches of all {devices} devices in turn, on "
             f"{strategy.root_device}; to use all of them, run `outlast launch SCRIPT --ranks-per-group {devices}`"
         )
+
+
+def check_devices(trainer: Any) -> None:
+    """Check that a trainer which keeps its own strategy has a device for each rank.
+
+    Raises:
+        ConfigError: It hasn't, so its ranks would wait for others, or would each train a model of their own.
+    """
+    _check_ranks(trainer.num_devices * trainer.num_nodes, RankEnv.from_env().size)
 
 
 def _is_ddp(strategy: Any) -> bool:

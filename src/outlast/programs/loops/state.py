@@ -17,7 +17,7 @@ from outlast.config.context.loop_plan import Nest
 from outlast.core.checkpoint.flat_shards import FLAT_SHARDS, describe_shards
 from outlast.core.checkpoint.manager import StateSnapshot
 from outlast.core.checkpoint.numerics_version import SCRIPT_NUMERICS
-from outlast.core.checkpoint.state_dict import StoredState
+from outlast.core.checkpoint.state_dict import TRAINER_MODEL, StoredState
 from outlast.core.checkpoint.tensor_specs import matches
 from outlast.core.engine.engine import Engine
 from outlast.core.run_dir.run_identity import FROZEN, NUMERICS_KEY, display_name, is_allowed
@@ -27,6 +27,7 @@ from outlast.programs.loops.finite_weights import FiniteWeightsCheck
 from outlast.programs.loops.objects import Gradients, find_objects
 from outlast.programs.loops.other_ranks import check_other_ranks
 from outlast.programs.loops.position import POSITION, Position
+from outlast.programs.loops.trainer_plans import find_trainer_model
 from outlast.programs.migrations.tracked_values import deepspeed_internals
 from outlast.programs.state.deepspeed_state import DeepSpeedState, tracker_filters
 from outlast.programs.state.export_restore import export_state, live_tensors, restore_state
@@ -101,6 +102,9 @@ class ScriptState:
         self.stored: StoredState | None = None
         self._tensors = objects.capture().shared
         self.finite_weights = FiniteWeightsCheck(engine, objects)
+        trainer_model = find_trainer_model(nest[0].module)
+        paths = (name for name, module in objects.model.named_modules() if module is trainer_model)
+        self._trainer_model_path = next(paths, "")
 
     def refresh(self) -> None:
         """Look at the objects again, because the tracker refers to their tensors by name."""
@@ -159,6 +163,8 @@ class ScriptState:
         shards = [*self.objects.fsdp1.flat_shards(), *self.deepspeed.flat_shards()]
         if shards:
             metadata[FLAT_SHARDS] = describe_shards(shards, self.objects.parameters())
+        if self._trainer_model_path:
+            metadata[TRAINER_MODEL] = self._trainer_model_path
         self.tracker.program.frames.release_values()
         return tensors | tracked | position, metadata
 

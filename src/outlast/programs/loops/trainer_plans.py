@@ -1,12 +1,14 @@
-"""Asks a framework's trainer how long it will train, if the training's outermost loop is that trainer's.
+"""Asks a framework's trainer what it trains and for how long, if the training's outermost loop is that trainer's.
 
-The loops' lengths don't tell that. Lightning has `while` loops, and transformers leaves its last epoch at `max_steps`.
+The loops' lengths don't tell the latter. Lightning has `while` loops, and transformers leaves its last epoch early.
 """
 
 import math
 import sys
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 
@@ -20,13 +22,10 @@ class TrainerPlan(NamedTuple):
 
 def find_planner(module: str) -> Callable[[], TrainerPlan | None]:
     """Return a function that reads the present plan, given the module of a loop that this thread is entering."""
-    read = _READERS.get(module)
-    frame = sys._getframe()
-    while frame and frame.f_globals.get("__name__") != module:
-        frame = frame.f_back
-    if not (read and frame):
+    owner = _find_owner(module)
+    if owner is None:
         return lambda: None
-    owner = frame.f_locals.get("self")
+    read = _READERS[module].plan
 
     def read_plan() -> TrainerPlan | None:
         with suppress(Exception):  # another version may lack an attribute, which must not end the training
@@ -34,6 +33,19 @@ def find_planner(module: str) -> Callable[[], TrainerPlan | None]:
         return None
 
     return read_plan
+
+
+def find_trainer_model(module: str) -> object:
+    """Return the model that the user has given the trainer, given the same module, or None if that has no trainer."""
+    owner = _find_owner(module)
+    return None if owner is None else _READERS[module].model(owner)
+
+
+def _find_owner(module: str) -> Any:
+    """Return the object whose method of a trainer's module is running in this thread, or None."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    frame = next((each for each in frames if each.f_globals.get("__name__") == module), None)
+    return frame.f_locals.get("self") if frame and module in _READERS else None
 
 
 def _read_transformers(trainer: Any) -> TrainerPlan:
@@ -53,8 +65,16 @@ def _read_lightning(fit_loop: Any) -> TrainerPlan:
     return TrainerPlan(trainer.current_epoch + 1, epochs, min(limits, default=None))
 
 
-_READERS: dict[str, Callable[[Any], TrainerPlan]] = {
-    "transformers.trainer": _read_transformers,
-    "lightning.pytorch.loops.fit_loop": _read_lightning,
-    "pytorch_lightning.loops.fit_loop": _read_lightning,
+class _Readers(NamedTuple):
+    """The functions that read the plan and the model from the object that has the outermost loop."""
+
+    plan: Callable[[Any], TrainerPlan]
+    model: Callable[[Any], object]
+
+
+_LIGHTNING = _Readers(_read_lightning, attrgetter("trainer.lightning_module"))
+_READERS = {
+    "transformers.trainer": _Readers(_read_transformers, attrgetter("model")),
+    "lightning.pytorch.loops.fit_loop": _LIGHTNING,
+    "pytorch_lightning.loops.fit_loop": _LIGHTNING,
 }

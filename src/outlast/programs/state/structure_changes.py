@@ -103,7 +103,8 @@ class StructureChanges:
         self._stale: list[str] = []
         """Changes that this process had made before the load, and that the loaded state doesn't have."""
         self._left_to_tracker = set[str]()
-        """The changes to layers without tensors of their own. The tracker repeats and undoes those, or warns."""
+        """The changes to layers without tensors of their own, and those without effect. The tracker repeats and undoes
+        those, or warns."""
         self._has_warned = False
         self._previous = list[str]()
         self._at_step_start = list[str]()
@@ -216,7 +217,10 @@ class StructureChanges:
         for (prefix, name), initial in self._functions.items():
             value = vars(modules[prefix]).get(name) if prefix in modules else initial
             if value is not initial and _function_name(value) != _function_name(initial):
-                yield f"{prefix}.{name} was set to {_function_name(value)}"
+                change = f"{prefix}.{name} was set to {_function_name(value)}"
+                if initial is None and _is_own_method(modules[prefix], name, value):  # as after a temporary patch
+                    self._left_to_tracker.add(change)
+                yield change
 
     def _new_hooks(self, modules: Mapping[str, nn.Module]) -> Iterator[str]:
         for owner, kind, hooks in hook_dicts(modules):
@@ -240,6 +244,11 @@ def _describe_scheduler(scheduler: LRScheduler) -> str:
 
 def _describe(module: nn.Module) -> str:
     return f"{type(module).__name__}({module.extra_repr()})"
+
+
+def _is_own_method(module: nn.Module, name: str, value: Any) -> bool:
+    """Return whether a module's attribute is the method that it would have without that attribute."""
+    return isinstance(value, MethodType) and value.__self__ is module and value.__func__ is getattr(type(module), name)
 
 
 def _function_name(value: Any) -> str:

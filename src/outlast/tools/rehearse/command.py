@@ -64,6 +64,9 @@ def rehearse_command(args: Sequence[str]) -> int:
         raise ConfigError("a rehearsal doesn't read the settings of an existing run: name the script, or pass --config")
     if flags := [f"--{name}" for name in _MULTI_HOST if getattr(given, name.replace("-", "_")) is not None]:
         _log(f"ignoring {', '.join(flags)}: all groups run on this host, so the times include no network")
+    is_pool = any(getattr(given, name) is not None for name in ("with_others", "lighthouse", "bucket", "ray"))
+    if program and is_pool and not sources.preview({"groups": int, "data_parallel": int}).explicit_values:
+        options = ["--groups=1", *options]  # so that a trainer is run as in that pool
     is_built_in = not program and sources.trainer() == DEFAULT_TRAINER
     handle_stop_signals(interrupt)
     with tempfile.TemporaryDirectory(prefix="outlast-rehearse-", ignore_cleanup_errors=True) as temporary:

@@ -71,7 +71,8 @@ def rehearse_own_loops(request: RehearsalRequest, args: list[str], first: Events
     slow = run(replace(request, is_slow=True), plain_flags, "training again, more slowly")
 
     _write_marks(request, plain.events)
-    flags = [*ranks, f"--checkpoint.store={request.store}"]
+    # With --groups alone, a trainer would get its integration.
+    flags = [*ranks, "--find-loops=true", f"--checkpoint.store={request.store}"]
     request = replace(request, last_step=steps)
     faults = replace(request, kill_after=steps // NUM_EPOCHS + 1, stop_after=7 * steps // 12 + 1)
     runs = [run(faults, flags, "training with outlast, a kill and a stop")]

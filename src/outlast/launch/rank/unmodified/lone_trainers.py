@@ -51,10 +51,11 @@ class LoneTrainers:
             is_new = trainer is not self._trainer and not self._is_in_probe()  # a subclass may call its base
             if is_new:
                 self._before_training(trainer)
+            if is_new and hasattr(trainer, "fit_loop"):
+                import_module("outlast.lightning.ranks.device_setup").check_devices(trainer)
+                import_module("outlast.lightning.logs.local_logs").share_versions(trainer.loggers)
         if not is_new:
             return method(trainer, *args, **kwargs)
-        if hasattr(trainer, "fit_loop"):
-            import_module("outlast.lightning.logs.local_logs").share_versions(trainer.loggers)
         with assigned(self, "_trainer", trainer):
             return method(trainer, *args, **kwargs)
 

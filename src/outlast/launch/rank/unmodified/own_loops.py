@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from outlast.config.context.launch_context import launch_context
-from outlast.config.context.loop_plan import LoopPlan, ProbeSite
+from outlast.config.context.loop_plan import LoopPlan, ProbeSite, trainer_of
 from outlast.config.context.remedies import ONE_HOST_REMEDY, OWN_RESUME_REMEDY
 from outlast.core.parallel import first_line
 from outlast.core.run_dir.checkpoint_files import checkpoint_steps
@@ -241,8 +241,9 @@ class OwnLoops:
             reject(f"the script {why}. If that is a warm-up, pass --find-loops false. {OWN_RESUME_REMEDY}")
 
     def _add_nest(self, update: Update) -> NoReturn:
-        inside_out = " in ".join(map(str, reversed(update.loops)))
-        logger.info(StartupNotice("found_loops", f"outlast: the script trains in {inside_out}"))
+        library = trainer_of(update.nest)
+        place = f"the Trainer of {library}" if library else " in ".join(map(str, reversed(update.loops)))
+        logger.info(StartupNotice("found_loops", f"outlast: the script trains in {place}"))
         hides_rank = self._plan.hides_rank or (self._lookups.are_unneeded and not self._plan.needs_rank)
         seeds_each_rank = self._plan.seeds_each_rank or not self._plan.nests
         self._start_again(replace(update.added_to(self._plan), hides_rank=hides_rank, seeds_each_rank=seeds_each_rank))

@@ -92,10 +92,10 @@ class TrainerHooks:
         if integration == _LIGHTNING:
             root = module.__name__.removesuffix(".trainer.trainer")
             import_module(f"{_LIGHTNING}.ranks.device_setup").watch_new_trainers(root, self._runs_alone)
+            local_logs = import_module(f"{_LIGHTNING}.logs.local_logs")
+            self._patches.enter_context(local_logs.keeping_csv_files(root, unless=self._runs_alone))
             if self._lone:
                 self._lone.follow_lightning(root)
-            else:
-                self._patches.enter_context(import_module(f"{_LIGHTNING}.logs.local_logs").keeping_csv_files(root))
         elif integration == _HF and self._lone:
             self._lone.follow_transformers(module)
 

@@ -9,7 +9,6 @@ from tracker_services import wandb_service
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.launch.helpers.lighthouse import free_port
 from tests.system.launch.rank.unmodified.test_lone_trainers import (
-    UNCHANGED,
     launch,
     train_plainly,
     train_through_faults,
@@ -28,14 +27,19 @@ from tests.system.launch.rank.unmodified.test_lone_trainers import (
 )
 def test_faults_change_no_result(tmp_path: Path, features: str) -> None:
     words = features.split()
-    assert train_through_faults(tmp_path, words, UNCHANGED) == train_plainly(tmp_path, words)
+    assert train_through_faults(tmp_path, words) == train_plainly(tmp_path, words)
 
 
 def test_two_ranks_have_the_results_of_torchrun(tmp_path: Path) -> None:
     words = ["transformers"]
-    result = train_through_faults(tmp_path, words, UNCHANGED, "--ranks-per-group=2", faults=("5-SIGKILL", "7-SIGTERM"))
+    result = train_through_faults(tmp_path, words, "--ranks-per-group=2", faults=("5-SIGKILL", "7-SIGTERM"))
     torchrun = ("-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}")
     assert result == train_plainly(tmp_path, words, *torchrun)
+
+
+def test_ddp_spawn_runs_on_the_launched_ranks(tmp_path: Path) -> None:
+    result = train_through_faults(tmp_path, ["lightning", "ddp_spawn"], faults=("5-SIGKILL", "8-SIGTERM"))
+    assert result == train_plainly(tmp_path, ["lightning", "ddp"], FORKED_EXECS_CHILDREN="1")
 
 
 def test_a_new_host_needs_no_copy_of_the_checkpoint_that_the_run_began_with(tmp_path: Path) -> None:
@@ -46,16 +50,16 @@ def test_a_new_host_needs_no_copy_of_the_checkpoint_that_the_run_began_with(tmp_
 
     (tmp_path / "faults").mkdir()
     (tmp_path / "faults/13-SIGTERM").touch()
-    code, out = launch(tmp_path, "first", ["transformers"], UNCHANGED, START=str(start))
+    code, out = launch(tmp_path, "first", ["transformers"], START=str(start))
     assert code == EXIT_STOPPED and "warning:" not in out, out
     start.rename(earlier / "gone")
-    code, out = launch(tmp_path, "second", ["transformers"], UNCHANGED, START=str(start))
+    code, out = launch(tmp_path, "second", ["transformers"], START=str(start))
     assert code == EXIT_OK and "warning:" not in out, out
     assert json.loads((tmp_path / "second/result.json").read_text()) == expected
 
 
 def test_weights_and_biases_shows_one_run(tmp_path: Path) -> None:
     with wandb_service() as service:
-        result = train_through_faults(tmp_path, ["transformers", "wandb"], UNCHANGED, **service.env(tmp_path))
+        result = train_through_faults(tmp_path, ["transformers", "wandb"], **service.env(tmp_path))
     losses = [row["loss"] for row in result["logs"] if "loss" in row]
     assert len(service.run_ids) == 1 and [*dict.fromkeys(service.history("train/loss"))] == losses

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from forked import FRAMEWORKS, outlast
 from paths import PROGRAMS_DIR
+from safetensors.torch import load_file
 
 from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 
 SCRIPT = PROGRAMS_DIR / "lone_trainer.py"
-UNCHANGED = "--find-loops=true"
 FAULTS = ("8-SIGKILL", "13-SIGTERM")
 """Both lead to a resume in the middle of an epoch, after an evaluation and a checkpoint of the trainer."""
 
@@ -53,9 +53,15 @@ def train_through_faults(
     return json.loads((directory / "second/result.json").read_text())
 
 
+def download_weights(directory: Path) -> dict:
+    done = outlast("download", directory / "store", directory / "weights", "--weights")
+    assert done.returncode == EXIT_OK, done.stderr
+    return load_file(directory / "weights/model.safetensors")
+
+
 def test_transformers_has_its_plain_results_and_stores_its_best_model(tmp_path: Path) -> None:
     words = ["transformers"]
-    result = train_through_faults(tmp_path, words, UNCHANGED)
+    result = train_through_faults(tmp_path, words)
     assert result == train_plainly(tmp_path, words)
 
     stored = {str(file.relative_to(tmp_path / "store/outputs")) for file in tmp_path.glob("store/outputs/out/*/*")}
@@ -65,8 +71,24 @@ def test_transformers_has_its_plain_results_and_stores_its_best_model(tmp_path: 
     losses = {row["step"]: row["eval_loss"] for row in result["logs"] if "eval_loss" in row}
     assert {event["step"]: event["values"][event["monitor"]] for event in events} == losses
 
-    code, out = launch(tmp_path, "pool", words, "--groups=2")
-    assert code == EXIT_REFUSED and "no pool can share its steps" in out and "--weights" in out, out
+    for option in ("--groups=2", "--with-others"):
+        code, out = launch(tmp_path, f"pool{option}", words, option, OUTLAST_TOKEN="a secret of this test")
+        assert code == EXIT_REFUSED and "no pool can share its steps" in out and "--weights" in out, out
+    saved = load_file(tmp_path / "second/out/checkpoint-20/model.safetensors")
+    weights = download_weights(tmp_path)
+    assert all(weights[name].equal(tensor) for name, tensor in saved.items())
+
+
+def test_lightning_has_its_plain_results_on_two_devices(tmp_path: Path) -> None:
+    words = ["lightning", "ddp"]
+    result = train_through_faults(tmp_path, words, faults=("5-SIGKILL", "8-SIGTERM"))
+    assert result == train_plainly(tmp_path, words, FORKED_EXECS_CHILDREN="1")
+    assert "network.0.weight" in download_weights(tmp_path)
+
+
+def test_ranks_that_would_each_train_their_own_model_are_rejected(tmp_path: Path) -> None:
+    code, out = launch(tmp_path, "host", ["lightning"], "--nproc-per-node=2")
+    assert code == EXIT_REFUSED and "the trainer has 1 device, but a group has 2 ranks" in out, out
 
 
 def test_an_undividable_lightning_trainer_is_resumed_unchanged_only_on_one_group(tmp_path: Path) -> None:
