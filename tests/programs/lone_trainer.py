@@ -17,6 +17,10 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 LIBRARY, *FEATURES = sys.argv[1:]
+NUMBERS = {name: float(value) for name, _, value in (each.partition("=") for each in FEATURES) if value}
+"""The features that are given as `NAME=VALUE`."""
+EPOCHS, STEPS, RATE = int(NUMBERS.get("length", 4)), int(NUMBERS.get("steps", -1)), NUMBERS.get("rate", 0.05)
+PATIENCE = int(NUMBERS.get("patience", 50))
 IS_FIRST_RANK = os.environ.get("RANK", "0") == "0"
 
 
@@ -47,10 +51,12 @@ def train_transformers() -> None:
     rows = [{"input_ids": row, "labels": row} for row in torch.randint(2, 16, (28, 6)).tolist()]
     arguments: dict[str, Any] = {
         "output_dir": "out",
-        "num_train_epochs": 4,
+        "num_train_epochs": EPOCHS,
+        "max_steps": STEPS,
         "per_device_train_batch_size": 2,
         "gradient_accumulation_steps": 3,
-        "learning_rate": 0.05,
+        "learning_rate": RATE,
+        "lr_scheduler_type": "constant" if "constant" in FEATURES else "linear",
         "logging_steps": 4,
         "eval_strategy": "steps",
         "eval_steps": 3,
@@ -67,7 +73,7 @@ def train_transformers() -> None:
     }
     if "epochs" in FEATURES:
         arguments |= {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
-    callbacks = [Faults(), transformers.EarlyStoppingCallback(50)]
+    callbacks = [Faults(), transformers.EarlyStoppingCallback(PATIENCE)]
     if LIBRARY == "trl":
         import datasets
         import peft
@@ -143,9 +149,9 @@ def train_lightning() -> None:
             scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, threshold=0.5, patience=0)
             return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "val_loss"}
 
-    module = Module(0.05)
+    module = Module(RATE)
     checkpoints = callbacks.ModelCheckpoint(monitor="val_loss", save_last=True)
-    chosen = [checkpoints, callbacks.EarlyStopping("val_loss", patience=50), callbacks.LearningRateMonitor()]
+    chosen = [checkpoints, callbacks.EarlyStopping("val_loss", 100.0, PATIENCE), callbacks.LearningRateMonitor()]
     if "schedule" in FEATURES:
         chosen.append(callbacks.GradientAccumulationScheduler({0: 1, 2: 2}))
     if "pruning" in FEATURES:
@@ -156,7 +162,8 @@ def train_lightning() -> None:
     trainer = lightning.Trainer(
         devices=2 if "ddp" in FEATURES or "ddp_spawn" in FEATURES else "auto",
         strategy="ddp_spawn" if "ddp_spawn" in FEATURES else "auto",
-        max_epochs=4,
+        max_epochs=EPOCHS,
+        max_steps=STEPS,
         callbacks=chosen,
         logger=[logger, loggers.TensorBoardLogger("board")],
         log_every_n_steps=2,

@@ -6,7 +6,8 @@ the end of the outermost loop. What the script has done since, such as the end o
 later in a longer run, so the values, the RNGs and the schedulers at that place are recorded too.
 
 A launch with a change returns there, and lets the script decide again. The run stays finished until the script makes
-another update. If it leaves its loops without one, it gets the final state back.
+another update. If it leaves its loops without one, it gets the final state back. A trainer keeps its decision in a
+flag, which `trainer_adapters.py` clears.
 """
 
 import copy
@@ -29,6 +30,7 @@ from outlast.errors import UserError
 from outlast.programs.effects.muted_output import MutedOutput
 from outlast.programs.job_setup import check_code, has_checkpoint
 from outlast.programs.loops.position import LoopExit, Place
+from outlast.programs.loops.trainer_adapters import TrainerAdapter
 from outlast.programs.state.stateful_objects import StatefulObjects
 from outlast.programs.state.tensor_inventory import buffers, submodules
 
@@ -38,11 +40,13 @@ class LastExit:
 
     Args:
         objects: The script's objects.
+        trainer: The adapter of its trainer.
         count_updates: Returns how many updates this process has made.
     """
 
-    def __init__(self, objects: StatefulObjects, count_updates: Callable[[], int]) -> None:
+    def __init__(self, objects: StatefulObjects, trainer: TrainerAdapter, count_updates: Callable[[], int]) -> None:
         self._objects = objects
+        self._trainer = trainer
         self._count_updates = count_updates
         self._exit: LoopExit | None = None
         self._recorded_at = self._left_early_at = -1
@@ -78,8 +82,9 @@ class LastExit:
             moment=max(place.rngs_at_moments),
             schedules=json.dumps(schedules),
             in_eval_mode=[name for name, module in submodules(objects.named_modules).items() if not module.training],
-            weights=self._hash_weights() if test else "",
+            weights=self._hash_weights() if test or len(place.loops) > 1 else "",
             follows_early_exit=self._left_early_at == self._recorded_at,
+            trainer_plan=[*(self._trainer.read_plan() or ())],
         )
 
     def check_weights(self) -> None:

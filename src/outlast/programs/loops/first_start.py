@@ -116,8 +116,12 @@ def restore_numbers(program: TrackedProgram, first: ScriptStart) -> str:
 
 
 def names_with_other_start(program: TrackedProgram, first: ScriptStart) -> list[str]:
-    """Return the names of the numbers that differ from those of the first start."""
-    return [entry.name_of(key) for entry, key, _ in _changed_members(program, first)]
+    """Return the names of the numbers that differ from those of the first start, apart from a clock's readings."""
+    return [
+        entry.name_of(key)
+        for entry, key, value in _changed_members(program, first)
+        if not (type(value) is float and program.clocks.clock_before_loop(value))
+    ]
 
 
 def _has_random_seed() -> bool:

@@ -61,9 +61,11 @@ class PassLengths:
         self.began_at = now
         self.began_at_step = step
 
-    def may_hold_checkpoint(self, interval: int) -> bool:
-        """Return whether the present pass may go on for long after a step, or may reach a multiple of some steps."""
+    def may_hold_checkpoint(self, interval: int, steps_left: int | None = None) -> bool:
+        """Return whether the present pass may go on for long after a step, or may reach a multiple or the last step."""
         if not self.steps or (self.seconds > SHORT_PASS_S and not self.is_long_step):
+            return True
+        if steps_left is not None and steps_left <= self.steps:  # a longer run would continue from this pass
             return True
         step = self.began_at_step
         return any(passes_multiple(step, step + self.steps, each) for each in (interval, MAX_UNRECORDED_STEPS))
@@ -123,7 +125,7 @@ class Moments:
         if depth in self._lengths and time.monotonic() - self._stepped_at > SHORT_PASS_S:
             self._lengths[depth].ends_after_step = False
 
-    def are_worthwhile(self, depth: int, step: int, interval: int) -> bool:
+    def are_worthwhile(self, depth: int, step: int, interval: int, steps_left: int | None = None) -> bool:
         """Note that an outer loop begins a pass after some steps, and return whether that should get moments."""
         if depth in self._lengths:
             self._lengths[depth].begin_pass(time.monotonic(), step)
@@ -132,7 +134,7 @@ class Moments:
         lengths = self._lengths[depth]
         if lengths.num_passes < MIN_SHORT_PASSES and lengths.seconds <= SHORT_PASS_S:
             return True
-        return lengths.may_hold_checkpoint(interval)
+        return lengths.may_hold_checkpoint(interval, steps_left)
 
     def record(self, kept: Collection[int]) -> int:
         """Record a moment, and return its number. Forget all earlier ones but some."""

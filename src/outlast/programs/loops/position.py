@@ -44,12 +44,13 @@ class LoopExit(Place):
     """The place at which a script has decided to make no further update; see `extension.py`.
 
     Attributes:
-        test: The key of the `if` statement that has decided it, or None if the outermost loop has run out.
+        test: The key of the `if` statement that has decided it, or None if the last of its loops has run out.
         moment: The number of the moment that has the script's values there.
         schedules: JSON with the encoded states of the optimizers and the schedulers there, by their keys.
         in_eval_mode: The modules that were in eval mode.
         weights: A hash of the weights and buffers there, if other code may run before the next checkpoint.
         follows_early_exit: Whether the script had left an inner loop early, at a place that couldn't be recorded.
+        trainer_plan: The fields of the `TrainerPlan` there, if a trainer has the loops.
     """
 
     test: str | None
@@ -58,6 +59,7 @@ class LoopExit(Place):
     in_eval_mode: Sequence[str]
     weights: str
     follows_early_exit: bool
+    trainer_plan: Sequence[Any] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from outlast.core.events import MAX_EPOCHS, OPEN_ENDED_STEPS, kinds
 from outlast.programs.loops.cursor import LoopPosition
-from outlast.programs.loops.trainer_plans import TrainerPlan
+from outlast.programs.loops.trainer_adapters import TrainerPlan
 
 _NUM_TIMED_STEPS = 2000
 """How many recent steps give the time of a step. They should include an evaluation that runs every so many steps."""

@@ -16,6 +16,7 @@ from outlast.programs.loops.first_start import ScriptStart, check_start, names_w
 from outlast.programs.loops.position import Place
 from outlast.programs.loops.session import Session
 from outlast.programs.loops.state import ScriptState
+from outlast.programs.loops.trainer_adapters import TrainerPlan
 
 
 class ScriptResume:
@@ -137,6 +138,15 @@ class ScriptResume:
     def restore_values(self) -> None:
         """Give the script the values that it had at `place`."""
         self._state.tracker.restore(self.extension.exit.moment if self.extension else None)
+
+    def withdraw_trainer_stop(self) -> None:
+        """Let a finished trainer decide again, if the user has raised one of its limits or has asked for more steps."""
+        if not (self.extension and self.extension.exit.trainer_plan):
+            return
+        trainer = self._state.trainer
+        plan = trainer.read_plan()
+        if self._asks_for_steps or (plan and plan.is_longer_than(TrainerPlan(*self.extension.exit.trainer_plan))):
+            trainer.withdraw_stop()
 
     def begin_extension(self) -> None:
         """Make the finished run longer, because the script has made another update; see `Extension.begin`."""

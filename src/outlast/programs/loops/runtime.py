@@ -369,6 +369,11 @@ class TrainingLoop(PlainLoop):
         return True
 
     @_interrupting
+    def exhaust(self) -> None:
+        super().exhaust()
+        self._training.on_inner_loop_end()
+
+    @_interrupting
     def _request(self) -> None:
         self._cursor.request()
 
@@ -452,7 +457,7 @@ class OutermostLoop(TrainingLoop):
 
     @_interrupting
     def exhaust(self) -> None:
-        super().exhaust()
+        self.is_exhausted = True
         self._note_exit(test=None)
         self._ending = "exhausted"
 

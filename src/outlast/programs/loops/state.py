@@ -27,7 +27,7 @@ from outlast.programs.loops.finite_weights import FiniteWeightsCheck
 from outlast.programs.loops.objects import Gradients, find_objects
 from outlast.programs.loops.other_ranks import check_other_ranks
 from outlast.programs.loops.position import POSITION, Position
-from outlast.programs.loops.trainer_plans import find_trainer_model
+from outlast.programs.loops.trainer_adapters import find_trainer
 from outlast.programs.migrations.tracked_values import deepspeed_internals
 from outlast.programs.state.deepspeed_state import DeepSpeedState, tracker_filters
 from outlast.programs.state.export_restore import export_state, live_tensors, restore_state
@@ -77,6 +77,7 @@ class ScriptState:
         loaded: The position of the checkpoint that the engine has loaded, if any.
         stored: That checkpoint.
         finite_weights: Marks the checkpoints whose weights aren't finite.
+        trainer: The adapter of the trainer that has the loops, if one has.
         deepspeed: The script's DeepSpeed engines, if it has any.
     """
 
@@ -102,8 +103,8 @@ class ScriptState:
         self.stored: StoredState | None = None
         self._tensors = objects.capture().shared
         self.finite_weights = FiniteWeightsCheck(engine, objects)
-        trainer_model = find_trainer_model(nest[0].module)
-        paths = (name for name, module in objects.model.named_modules() if module is trainer_model)
+        self.trainer = find_trainer(nest[0].module)
+        paths = (name for name, module in objects.model.named_modules() if module is self.trainer.model)
         self._trainer_model_path = next(paths, "")
 
     def refresh(self) -> None:

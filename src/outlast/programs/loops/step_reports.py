@@ -8,11 +8,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from outlast.config.context.loop_plan import Nest
 from outlast.core.events import EventLog, kinds
 from outlast.programs.loops.cursor import LoopPosition
 from outlast.programs.loops.progress import ProgressEstimator
-from outlast.programs.loops.trainer_plans import find_planner
+from outlast.programs.loops.trainer_adapters import TrainerAdapter
 
 
 @dataclass(frozen=True)
@@ -32,12 +31,12 @@ class StepReporter:
 
     Args:
         events: This process's event log.
-        nest: The loops that the script is about to enter.
+        trainer: Knows how long the training will be, if a trainer has the loops.
     """
 
-    def __init__(self, events: EventLog, nest: Nest) -> None:
+    def __init__(self, events: EventLog, trainer: TrainerAdapter) -> None:
         self._events = events
-        self._progress = ProgressEstimator(find_planner(nest[0].module))
+        self._progress = ProgressEstimator(trainer.read_plan)
         self._pending = deque[_Report]()
         self._ended_at = time.perf_counter()
 

@@ -130,8 +130,8 @@ class ScriptTraining:
         scalers = [each for each in objects.others if isinstance(each, GradScaler)]
         self.recorder = StepRecorder(objects)
         self._observer = StepObserver(scalers, self.recorder, is_manual, self._state.deepspeed.loss_scale)
-        self.last_exit = LastExit(objects, lambda: self._observer.num_updates)
-        self._reporter = StepReporter(engine.events, nest)
+        self.last_exit = LastExit(objects, self._state.trainer, lambda: self._observer.num_updates)
+        self._reporter = StepReporter(engine.events, self._state.trainer)
         self._structure.log = engine.log
         program = self._tracker.program
         program.scope.packages = packages
@@ -335,7 +335,9 @@ class ScriptTraining:
         checkpoints = self._engine.checkpoints
         step = self._engine.step
         is_overdue = self._is_stopping or checkpoints.schedule.is_owed(step)
-        is_wanted = self._moments.are_worthwhile(depth, step, checkpoints.interval) or is_overdue
+        plan = self._state.trainer.read_plan()
+        steps_left = plan.steps_left if plan else None
+        is_wanted = self._moments.are_worthwhile(depth, step, checkpoints.interval, steps_left) or is_overdue
         is_wanted |= self.has_inner_exit_test and self._moments.are_affordable  # the run may end in this pass
         if is_wanted:
             self._iterators.begin_pass(depth)
@@ -393,6 +395,7 @@ class ScriptTraining:
                 files.arrive_again(self._engine.ranks)
             resume.load_objects()
             resume.restore_values()
+            resume.withdraw_trainer_stop()
         self._iterators.assign_made()
         if not self.ending:
             self._structure.before_microbatches()
@@ -421,11 +424,17 @@ class ScriptTraining:
 
     # Exits -----------------------------------------------------------------------------------------
 
+    def on_inner_loop_end(self) -> None:
+        """Handle an inner loop that has run out. If a trainer's limit has cut it short, a longer run continues it."""
+        is_epoch = len(self.cursor.positions) == 2  # a deeper loop is the user's, inside one batch
+        if is_epoch and self._state.trainer.has_unfinished_epoch():
+            self.on_exit(test=None)
+
     def on_exit(self, test: str | None) -> None:
         """Record the place at which the script leaves a loop, in case it makes no further update.
 
         Args:
-            test: The key of the exit test that is true, or None if the outermost loop has run out.
+            test: The key of the exit test that is true, or None if the loop has run out.
         """
         cursor = self.cursor
         if cursor.is_returning or self.steps_after_stop:

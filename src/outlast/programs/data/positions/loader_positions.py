@@ -522,7 +522,8 @@ class LoaderPositions:
             if not unused and loader is not None:
                 if loader.persistent_workers and loader._iterator is None:
                     unused.append(self.create_idle(loader))
-                if record.spans_steps and not record.has_ended:
+                # An older pass may be one that the script has replaced, and that only the tracker has kept alive.
+                if record is records[-1] and record.spans_steps and not record.has_ended:
                     source.claimable = record
             if unused:
                 unused.pop().follow(record, record.count)

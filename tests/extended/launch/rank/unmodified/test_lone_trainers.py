@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from tracker_services import wandb_service
 
-from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.launch.helpers.lighthouse import free_port
 from tests.system.launch.rank.unmodified.test_lone_trainers import (
     launch,
@@ -28,6 +28,39 @@ from tests.system.launch.rank.unmodified.test_lone_trainers import (
 def test_faults_change_no_result(tmp_path: Path, features: str) -> None:
     words = features.split()
     assert train_through_faults(tmp_path, words) == train_plainly(tmp_path, words)
+
+
+@pytest.mark.parametrize(
+    ("library", "short", "long"),
+    [
+        ("transformers", "length=3", "length=4"),
+        ("transformers", "steps=6", "steps=12"),
+        ("lightning", "length=2", "length=3"),
+        ("lightning", "steps=7", "steps=12"),
+    ],
+)
+def test_a_finished_run_becomes_the_longer_one(tmp_path: Path, library: str, short: str, long: str) -> None:
+    code, out = launch(tmp_path, "first", [library, "constant", short])
+    assert code == EXIT_OK, out
+    name = long.partition("=")[0]
+    code, out = launch(tmp_path, "second", [library, "constant", long], f"--allow-change={name}")
+    assert code == EXIT_OK and "extending the run" in out and "warning:" not in out and "notice:" not in out, out
+    result = json.loads((tmp_path / "second/result.json").read_text())
+    expected = train_plainly(tmp_path, [library, "constant", long])
+    assert (result["weights"], result["best"]) == (expected["weights"], expected["best"])
+
+
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+def test_a_run_that_has_stopped_early_continues_only_if_asked_for_steps(tmp_path: Path, library: str) -> None:
+    code, out = launch(tmp_path, "host", [library, "patience=1", "rate=2"])
+    assert code == EXIT_OK, out
+    words = [library, "patience=50", "rate=2"]
+    code, out = launch(tmp_path, "host", words, "--allow-change=patience")
+    assert code == EXIT_REFUSED and "no further step is made" in out, out
+    code, out = launch(tmp_path, "host", words, "--allow-change=patience,steps")
+    assert code == EXIT_OK and "extending the run" in out, out
+    result = json.loads((tmp_path / "host/result.json").read_text())
+    assert result["weights"] == train_plainly(tmp_path, words)["weights"]
 
 
 def test_two_ranks_have_the_results_of_torchrun(tmp_path: Path) -> None:
