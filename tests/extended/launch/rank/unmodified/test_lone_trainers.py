@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from tracker_services import wandb_service
 
+from outlast.core.events import read_events
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.launch.helpers.lighthouse import free_port
 from tests.system.launch.rank.unmodified.test_lone_trainers import (
@@ -52,15 +53,27 @@ def test_a_finished_run_becomes_the_longer_one(tmp_path: Path, library: str, sho
 
 @pytest.mark.parametrize("library", ["transformers", "lightning"])
 def test_a_run_that_has_stopped_early_continues_only_if_asked_for_steps(tmp_path: Path, library: str) -> None:
-    code, out = launch(tmp_path, "host", [library, "patience=1", "rate=2"])
+    code, out = launch(tmp_path, "host", [library, "patience=1"])
     assert code == EXIT_OK, out
-    words = [library, "patience=50", "rate=2"]
+    words = [library, "patience=50"]
     code, out = launch(tmp_path, "host", words, "--allow-change=patience")
     assert code == EXIT_REFUSED and "no further step is made" in out, out
     code, out = launch(tmp_path, "host", words, "--allow-change=patience,steps")
     assert code == EXIT_OK and "extending the run" in out, out
     result = json.loads((tmp_path / "host/result.json").read_text())
     assert result["weights"] == train_plainly(tmp_path, words)["weights"]
+
+
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+def test_an_allowed_learning_rate_applies_from_the_checkpoint(tmp_path: Path, library: str) -> None:
+    (tmp_path / "faults").mkdir()
+    (tmp_path / "faults/7-SIGTERM").touch()
+    code, out = launch(tmp_path, "host", [library, "constant", "rate=0.04"])
+    assert code == EXIT_STOPPED, out
+    code, out = launch(tmp_path, "host", [library, "constant", "rate=0.01"], "--allow-change=rate,AdamW.lr")
+    assert code == EXIT_OK and "warning:" not in out, out
+    rates = {event["step"]: event["lr"] for event in read_events(tmp_path / "store") if event["kind"] == "commit"}
+    assert (rates[7], rates[8]) == (0.04, 0.01)
 
 
 def test_two_ranks_have_the_results_of_torchrun(tmp_path: Path) -> None:
