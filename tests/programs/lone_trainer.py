@@ -5,10 +5,12 @@ what it has logged. `FAULTS` names a directory with a file `STEP-SIGNAL` for eac
 """
 
 import hashlib
+import inspect
 import json
 import os
 import signal
 import sys
+import textwrap
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +39,17 @@ def finish(model: nn.Module, **logs: Any) -> None:
         return
     weights = repr([tensor.tolist() for tensor in model.state_dict().values()])
     Path("result.json").write_text(json.dumps({"weights": hashlib.sha256(weights.encode()).hexdigest(), **logs}))
+
+
+def deepspeed_config(stage: int) -> dict[str, Any]:
+    import deepspeed
+
+    sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # which would need a compiler
+    deepspeed.init_distributed("gloo")
+    buckets = {"reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}
+    zero = {"stage": stage, "stage3_gather_16bit_weights_on_model_save": True, **buckets}
+    sizes = ("train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping")
+    return {"zero_optimization": zero, **dict.fromkeys(sizes, "auto")}
 
 
 def train_transformers() -> None:
@@ -73,6 +86,16 @@ def train_transformers() -> None:
     }
     if "epochs" in FEATURES:
         arguments |= {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
+    if "edited" in FEATURES:  # as Unsloth does
+        names = dict(vars(sys.modules["transformers.trainer"]))
+        exec(textwrap.dedent(inspect.getsource(transformers.Trainer._inner_training_loop)), names)
+        transformers.Trainer._inner_training_loop = names["_inner_training_loop"]
+    if "helper" in FEATURES:
+        from outlast import get_data_parallel_size
+
+        assert get_data_parallel_size() == 1
+    if "zero" in NUMBERS:
+        arguments |= {"deepspeed": deepspeed_config(int(NUMBERS["zero"])), "optim": "adamw_torch"}
     callbacks = [Faults(), transformers.EarlyStoppingCallback(PATIENCE)]
     if LIBRARY == "trl":
         import datasets
@@ -95,7 +118,8 @@ def train_transformers() -> None:
     trainer.save_model("final")
     timings = ("_runtime", "_per_second")
     logs = [{key: row[key] for key in row if not key.endswith(timings)} for row in trainer.state.log_history]
-    finish(trainer.model, logs=logs, best=trainer.state.best_model_checkpoint)
+    saved = [hashlib.sha256(file.read_bytes()).hexdigest() for file in Path("final").glob("*.safetensors")]
+    finish(trainer.model, logs=logs, best=trainer.state.best_model_checkpoint, saved=saved)
 
 
 class Stream(IterableDataset):

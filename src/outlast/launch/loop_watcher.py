@@ -36,7 +36,8 @@ _PORT = "port its loop to outlast.run, as `outlast docs own-loop` shows"
 _NO_POOL = (
     "this run resumes its trainer unchanged, on one group, so no pool can share its steps: continue without one, or "
     "get its newest weights with `outlast download STORE DIR --weights` and start a new run from them in another "
-    "store. A run that begins with --data-parallel N, which may be 1, can be joined later"
+    "store. A run that begins with --data-parallel N, which may be 1, can be joined later if groups can share its "
+    "trainer's steps"
 )
 
 
@@ -191,6 +192,11 @@ class LoopWatcher:
             self._loop.log("groups couldn't share this trainer's steps, so starting again to resume it as it is")
             _forget_trainings(run_dir, store, self._loop.training)
             self._loop.forget_trainings()
+        elif self.plan and plan.needs_integration and not self.plan.needs_integration:
+            self._loop.log(
+                "the trainer's loop has no source file, so starting again as with --data-parallel; shuffling and "
+                "dropout then draw other random numbers than under `python`"
+            )
         elif self.plan and self.plan.spawned_ranks and not plan.spawned_ranks:
             self._loop.log("the script trains in the parent of those ranks, so starting again with its own children")
         elif self.plan and plan.spawned_ranks != self.plan.spawned_ranks:

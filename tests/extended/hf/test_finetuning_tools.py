@@ -14,8 +14,11 @@ import pytest
 import torch
 from forked import EXACT
 from paths import PROGRAMS_DIR, ROOT
-from runs import scratch
+from runs import eventually, scratch
 from safetensors.torch import load_file
+
+from outlast.core.events import last_commit
+from outlast.errors import EXIT_OK, EXIT_STOPPED
 
 pytestmark = [pytest.mark.only_in_full, pytest.mark.timeout(3600)]
 
@@ -108,10 +111,16 @@ def arguments(tool: str, directory: Path, packing: bool, optim: str, is_quantize
     return ["train"] * (tool == "llamafactory") + ["my.yaml"]
 
 
+def environment(tool: str, directory: Path) -> dict[str, str]:
+    """Return the variables with which a tool runs offline, on the CPU, and with its caches in a directory."""
+    env = os.environ | OFFLINE | {"PATH": f"{python_of(tool).parent}:{os.environ['PATH']}", "CUDA_VISIBLE_DEVICES": ""}
+    return env | {"HF_HOME": f"{directory}/cache", "MODELSCOPE_CACHE": f"{directory}/cache"}
+
+
 @functools.cache
 def train(tool: str, *launch: str, packing: bool, optim: str = "adamw_torch", is_quantized: bool = False) -> Path:
     """Fine-tune, under `outlast launch` if it has options, and return the output directory."""
-    directory, python = Path(tempfile.mkdtemp(prefix=f"{tool}-", dir=scratch())), python_of(tool)
+    directory = Path(tempfile.mkdtemp(prefix=f"{tool}-", dir=scratch()))
     program = PROGRAMS[tool].split()
     if launch:
         program = ["outlast", "launch", *program, "--page=off", f"--default-seed={SEED}", *EXACT, *launch, "--"]
@@ -121,8 +130,7 @@ def train(tool: str, *launch: str, packing: bool, optim: str = "adamw_torch", is
     elif tool == "unsloth":
         program = ["python", *program]
     command = program + arguments(tool, directory, packing, optim, is_quantized)
-    env = os.environ | OFFLINE | {"PATH": f"{python.parent}:{os.environ['PATH']}", "CUDA_VISIBLE_DEVICES": ""}
-    env |= {"HF_HOME": f"{directory}/cache", "MODELSCOPE_CACHE": f"{directory}/cache"}
+    env = environment(tool, directory)
     if tool == "unsloth":
         env["UNSLOTH_CPU_COMPILE"] = "0"  # otherwise each process decides by its own timings
         env["OUTLAST_PRELOAD"] = "unsloth" if KILL[-1] in launch else ""  # it must come before transformers
@@ -171,6 +179,30 @@ def test_lora(tool: str, setting: str) -> None:
     if (tool, setting) == ("axolotl", "two_ranks"):
         pytest.skip("with several ranks, Axolotl loads the model onto a GPU")
     check(tool, ranks=2 if setting == "two_ranks" else 1, packing=setting == "packing")
+
+
+def test_llamafactory_without_a_pools_options_has_its_plain_bits(tmp_path: Path) -> None:
+    """It is killed, and later stopped and resumed in an empty directory."""
+    tool = "llamafactory"
+    launch = ["outlast", "launch", PROGRAMS[tool], "--page=off", f"--checkpoint.store={tmp_path / 'store'}"]
+    launch += ["--run-dir=run", "--checkpoint.interval=5"]
+    (first := tmp_path / "first").mkdir()
+    command = [*launch, "--chaos=kill g0 at step 7", "--", *arguments(tool, first, False, "adamw_torch", False)]
+    with (first / "log").open("w") as log:
+        process = subprocess.Popen(command, cwd=first, env=environment(tool, first), stdout=log, stderr=log)
+        eventually(lambda: process.poll() is not None or last_commit(first / "run") >= 13, "step 13", 900)
+        process.terminate()
+        assert process.wait(300) == EXIT_STOPPED, (first / "log").read_text()
+    first.rename(tmp_path / "lost")
+
+    (second := tmp_path / "second").mkdir()
+    command = [*launch, "--", *arguments(tool, second, False, "adamw_torch", False)]
+    done = subprocess.run(command, cwd=second, env=environment(tool, second), capture_output=True, text=True)
+    output = (tmp_path / "lost/log").read_text() + done.stdout + done.stderr
+    assert done.returncode == EXIT_OK and output.count("resumed from step") == 2 and "warning:" not in output, output
+    plain = train(tool, packing=False)
+    torch.testing.assert_close(adapter(second / "out"), adapter(plain), rtol=0, atol=0)
+    assert logged_losses(tool, second / "out") == logged_losses(tool, plain)
 
 
 def test_lora_with_unsloth() -> None:

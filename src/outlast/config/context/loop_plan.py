@@ -75,6 +75,7 @@ class LoopPlan:
         callers: The loops of the nests that take their items from a generator in which the next loops are.
         probes: The lines under which those loops only make trial steps before the first training.
         includes_trainers: Whether the loops of a transformers or Lightning trainer count as the script's own.
+        needs_integration: Whether they have turned out to be impossible to rewrite.
         spawned_ranks: The number of ranks that the script starts with `torch.multiprocessing.spawn`, or 0.
         abandoned_spawns: Its earlier values. Children of those numbers aren't the ones that train.
         seeds_each_rank: Whether the ranks have different default seeds. In a run of 0.7.0, they have the same.
@@ -88,6 +89,7 @@ class LoopPlan:
     callers: tuple[LoopSite, ...] = ()
     probes: tuple[ProbeSite, ...] = ()
     includes_trainers: bool = False
+    needs_integration: bool = False
     spawned_ranks: int = 0
     abandoned_spawns: tuple[int, ...] = ()
     seeds_each_rank: bool = False
@@ -108,6 +110,7 @@ class LoopPlan:
         return replace(
             plan,
             includes_trainers=values.get("includes_trainers", False),
+            needs_integration=values.get("needs_integration", False),
             spawned_ranks=values.get("spawned_ranks", 0),
             abandoned_spawns=tuple(values.get("abandoned_spawns", ())),
             seeds_each_rank=values.get("seeds_each_rank", False),

@@ -52,6 +52,7 @@ MAX_RANKS = 1000
 _POOL_KEYS = (
     "data_parallel",
     "groups",
+    "with_others",
     "training.accumulation",
     "fault_tolerance.group_size",
     "fault_tolerance.codec",

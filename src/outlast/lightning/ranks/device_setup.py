@@ -48,12 +48,14 @@ def watch_new_trainers(root: str, runs_alone: Callable[[], bool]) -> None:
 
     def resolve_for_group(self: Any) -> None:
         _report_devices(self)
+        num_ranks = RankEnv.from_env().size
         if runs_alone():
-            resolve_auto(self)
-            return
-        _drop_devices_without_ranks(self, RankEnv.from_env().size)
-        if inherits(self.accelerator, ["CUDAAccelerator"]) and not _names_one_visible_gpu(self._devices_flag):
-            self._devices_flag = gpu_count(self._devices_flag, self._num_nodes_flag, RankEnv.from_env().size)
+            counts_gpus = self._devices_flag in _ALL_DEVICES  # the host may have more than the run has ranks
+        else:
+            _drop_devices_without_ranks(self, num_ranks)
+            counts_gpus = not _names_one_visible_gpu(self._devices_flag)
+        if counts_gpus and inherits(self.accelerator, ["CUDAAccelerator"]):
+            self._devices_flag = gpu_count(self._devices_flag, self._num_nodes_flag, num_ranks)
         resolve_auto(self)
 
     connector.__init__ = initialize_for_group

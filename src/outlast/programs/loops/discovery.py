@@ -18,6 +18,7 @@ import inspect
 import itertools
 import linecache
 import sys
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -197,6 +198,20 @@ class LoopFinder:
 def open_loops_of(frame: FrameType) -> list[FoundLoop]:
     """Return the loops that are open in one frame, outermost first."""
     return _open_loops([_call_of(frame)])
+
+
+def is_in_loop_without_source() -> bool:
+    """Return whether this thread is in a loop that `exec` has compiled from a string, and that can't be rewritten."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if is_program_start(frame):
+            break
+        file = frame.f_code.co_filename
+        if file.startswith("<frozen ") or Path(file).exists():
+            continue
+        jumps = (each for each in dis.get_instructions(frame.f_code) if each.opname == "JUMP_BACKWARD")
+        if any(jump.argval <= frame.f_lasti <= jump.offset for jump in jumps):
+            return True
+    return False
 
 
 def _call_of(frame: FrameType) -> _Call:

@@ -84,7 +84,7 @@ class LastExit:
             in_eval_mode=[name for name, module in submodules(objects.named_modules).items() if not module.training],
             weights=self._hash_weights() if test or len(place.loops) > 1 else "",
             follows_early_exit=self._left_early_at == self._recorded_at,
-            trainer_plan=[*(self._trainer.read_plan() or ())],
+            has_flagged_limit=self._trainer.has_flagged_limit(),
         )
 
     def check_weights(self) -> None:

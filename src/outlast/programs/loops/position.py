@@ -50,7 +50,7 @@ class LoopExit(Place):
         in_eval_mode: The modules that were in eval mode.
         weights: A hash of the weights and buffers there, if other code may run before the next checkpoint.
         follows_early_exit: Whether the script had left an inner loop early, at a place that couldn't be recorded.
-        trainer_plan: The fields of the `TrainerPlan` there, if a trainer has the loops.
+        has_flagged_limit: Whether a trainer had set its flag for stopping because it had reached its last step.
     """
 
     test: str | None
@@ -59,7 +59,7 @@ class LoopExit(Place):
     in_eval_mode: Sequence[str]
     weights: str
     follows_early_exit: bool
-    trainer_plan: Sequence[Any] = ()
+    has_flagged_limit: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,7 +16,6 @@ from outlast.programs.loops.first_start import ScriptStart, check_start, names_w
 from outlast.programs.loops.position import Place
 from outlast.programs.loops.session import Session
 from outlast.programs.loops.state import ScriptState
-from outlast.programs.loops.trainer_adapters import TrainerPlan
 
 
 class ScriptResume:
@@ -140,13 +139,11 @@ class ScriptResume:
         self._state.tracker.restore(self.extension.exit.moment if self.extension else None)
 
     def withdraw_trainer_stop(self) -> None:
-        """Let a finished trainer decide again, if the user has raised one of its limits or has asked for more steps."""
-        if not (self.extension and self.extension.exit.trainer_plan):
-            return
-        trainer = self._state.trainer
-        plan = trainer.read_plan()
-        if self._asks_for_steps or (plan and plan.is_longer_than(TrainerPlan(*self.extension.exit.trainer_plan))):
-            trainer.withdraw_stop()
+        """Let a finished trainer decide again. A callback's stop stands, unless the user asks for more steps."""
+        allowed = self._engine.config.checkpoint.allow_change
+        wants_steps = self.is_changed and STEPS in allowed and CODE not in allowed
+        if self.extension and (self.extension.exit.has_flagged_limit or wants_steps):
+            self._state.trainer.withdraw_stop()
 
     def begin_extension(self) -> None:
         """Make the finished run longer, because the script has made another update; see `Extension.begin`."""

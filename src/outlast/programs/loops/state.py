@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from outlast.config.context import remedies
 from outlast.config.context.loop_plan import Nest
@@ -64,6 +64,16 @@ def script_objects(packages: Collection[str], allow_change: Collection[str], is_
     return objects
 
 
+def _path_of(model: object, root: nn.Module) -> str:
+    """Return the name of a model among a root's modules, or "" unless all of its parameters are stored below that."""
+    path = next((name for name, module in root.named_modules() if module is model), "")
+    if not path:
+        return ""
+    own = {id(p) for p in root.get_submodule(path).parameters()}
+    names = (name for name, p in root.named_parameters() if id(p) in own)  # a shared one has only its first name
+    return path if all(name.startswith(f"{path}.") for name in names) else ""
+
+
 class ScriptState:
     """Exposes a script's state to the engine, for saving, loading and hashing. See `TrainState`.
 
@@ -104,8 +114,7 @@ class ScriptState:
         self._tensors = objects.capture().shared
         self.finite_weights = FiniteWeightsCheck(engine, objects)
         self.trainer = find_trainer(nest[0].module)
-        paths = (name for name, module in objects.model.named_modules() if module is self.trainer.model)
-        self._trainer_model_path = next(paths, "")
+        self._trainer_model_path = _path_of(self.trainer.model, objects.model)
 
     def refresh(self) -> None:
         """Look at the objects again, because the tracker refers to their tensors by name."""

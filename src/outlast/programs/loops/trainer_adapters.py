@@ -17,11 +17,6 @@ class TrainerPlan(NamedTuple):
     epochs: int | None
     steps_left: int | None
 
-    def is_longer_than(self, other: "TrainerPlan") -> bool:
-        """Return whether this has more epochs or steps than another plan at the same step. None counts as unlimited."""
-        limits = ((self.epochs, other.epochs), (self.steps_left, other.steps_left))
-        return any(old is not None and (new is None or new > old) for new, old in limits)
-
 
 class TrainerAdapter:
     """Stands for the trainer of a script that has none. The subclasses are given the object that has the loop."""
@@ -41,6 +36,10 @@ class TrainerAdapter:
         """Return whether the `while` loop over the batches, whose test has just failed, has left some unread."""
         return False
 
+    def has_flagged_limit(self) -> bool:
+        """Return whether the trainer has reached its last step, and notes that in the flag that stops it."""
+        return False
+
     def withdraw_stop(self) -> None:
         """Clear the flag in which the trainer keeps its decision to stop, so that it decides again."""
 
@@ -56,9 +55,11 @@ class _Transformers(TrainerAdapter):
     def model(self) -> object:
         return self._trainer.model
 
+    def has_flagged_limit(self) -> bool:
+        return self._trainer.state.global_step >= self._trainer.state.max_steps
+
     def withdraw_stop(self) -> None:
-        state = self._trainer.state
-        self._trainer.control.should_training_stop = state.global_step >= state.max_steps
+        self._trainer.control.should_training_stop = self.has_flagged_limit()
 
     def _plan(self) -> TrainerPlan:
         state = self._trainer.state

@@ -30,6 +30,11 @@ def imports_outlast() -> bool:
     )
 
 
+def uses_outlast() -> bool:
+    """Return whether the script imports outlast at all. One that only uses its helpers is written for a pool."""
+    return bool(outlast._used & _HELPERS) or imports_outlast()
+
+
 def _user_scopes() -> list[dict[str, Any]]:
     """Return the variables of each module and of each running function, in all threads, except those of outlast."""
     modules = [module for name, module in [*sys.modules.items()] if not _is_in_outlast(name)]

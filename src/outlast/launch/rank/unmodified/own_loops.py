@@ -23,13 +23,13 @@ from outlast.core.parallel import first_line
 from outlast.core.run_dir.checkpoint_files import checkpoint_steps
 from outlast.errors import UserError
 from outlast.launch.rank.spawned.discovery import SpawnWatcher, intercepting_spawn, may_spawn
-from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.launch.rank.unmodified.detection import imports_outlast, uses_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, UnresumableTime, reject
 from outlast.launch.rank.unmodified.rank_lookups import RankLookups, names_torchrun_variable
 from outlast.launch.replicas.start_requests import wait_for_restart
 from outlast.programs.loops import source
 from outlast.programs.loops.backward_passes import is_capturing
-from outlast.programs.loops.discovery import FoundLoop, LoopFinder, Update
+from outlast.programs.loops.discovery import FoundLoop, LoopFinder, Update, is_in_loop_without_source
 from outlast.programs.loops.instrumentation import instrumenting
 from outlast.programs.records.loop_files import write_loop_plan
 from outlast.utils.files.own_writes import own_writes
@@ -122,7 +122,8 @@ class OwnLoops:
         is_alone = launch_context.is_only_group and has_all_ranks and not self._plan.obstacle
         # The new start forgets the run's checkpoints, so it must have none that are worth keeping.
         is_new = launch_context.training == 1 and not (self._plan.nests or checkpoint_steps(self._run_dir))
-        if is_alone and is_new and os.getpid() == self._pid and not imports_outlast():
+        may_run_alone = not (self._plan.needs_integration or uses_outlast())
+        if is_alone and is_new and may_run_alone and os.getpid() == self._pid:
             self._start_again(replace(self._plan, includes_trainers=True))
 
     def _on_early_failure(self, error: Exception | None) -> None:
@@ -193,6 +194,9 @@ class OwnLoops:
         includes_trainers = self._is_forced or self._plan.includes_trainers
         if os.getpid() != self._pid or (not includes_trainers and _is_in_trainer()):
             return
+        may_use_integration = not (self._is_forced or self._plan.nests) and _is_in_trainer()
+        if may_use_integration and is_in_loop_without_source():  # as with Unsloth, which edits the trainer's code
+            self._start_again(replace(self._plan, includes_trainers=False, needs_integration=True))
         if not update.loops:
             self._on_unresumable_update(
                 "makes its optimizer steps in no `for` or `while` loop that outlast can resume: expected one that is "
@@ -254,6 +258,7 @@ class OwnLoops:
     def _start_anew(self, plan: LoopPlan) -> NoReturn:
         """Start again with a plan that has no loops, but keeps what is known of trainers and spawned children."""
         plan = replace(plan, includes_trainers=self._plan.includes_trainers)
+        plan = replace(plan, needs_integration=self._plan.needs_integration)
         self._start_again(replace(plan, abandoned_spawns=self._plan.abandoned_spawns))
 
     def _start_again(self, plan: LoopPlan) -> NoReturn:

@@ -13,7 +13,7 @@ from outlast.config import Settings
 from outlast.config.context.launch_context import launch_context
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.frameworks.subclasses import is_from
-from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.launch.rank.unmodified.detection import imports_outlast, uses_outlast
 from outlast.launch.rank.unmodified.lone_trainers import LoneTrainers, is_tuning
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES
 from outlast.launch.rank.unmodified.titan_builds import TitanBuilds
@@ -84,7 +84,7 @@ class TrainerHooks:
 
     def _runs_alone(self) -> bool:
         """Return whether a transformers or Lightning trainer now trains without `survive`."""
-        return self._lone is not None and (bool(launch_context.plan.options.find_loops) or not imports_outlast())
+        return self._lone is not None and (bool(launch_context.plan.options.find_loops) or not uses_outlast())
 
     def _wrap_trainers(self, integration: str, module: ModuleType) -> None:
         """Wrap a `Trainer` and all of its subclasses, since `survive` must come before an override's own code."""

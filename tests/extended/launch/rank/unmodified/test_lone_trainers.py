@@ -1,5 +1,6 @@
 """Further trainers that are resumed as unchanged loops."""
 
+import importlib.util
 import json
 from pathlib import Path
 
@@ -53,11 +54,13 @@ def test_a_finished_run_becomes_the_longer_one(tmp_path: Path, library: str, sho
 
 @pytest.mark.parametrize("library", ["transformers", "lightning"])
 def test_a_run_that_has_stopped_early_continues_only_if_asked_for_steps(tmp_path: Path, library: str) -> None:
-    code, out = launch(tmp_path, "host", [library, "patience=1"])
+    code, out = launch(tmp_path, "host", [library, "patience=1", "length=4"])
     assert code == EXIT_OK, out
-    words = [library, "patience=50"]
-    code, out = launch(tmp_path, "host", words, "--allow-change=patience")
+    code, out = launch(tmp_path, "host", [library, "patience=1", "length=6"], "--allow-change=length")
     assert code == EXIT_REFUSED and "no further step is made" in out, out
+    code, out = launch(tmp_path, "host", [library, "patience=2", "length=4"], "--allow-change=patience,steps")
+    assert code == EXIT_OK and "extending the run" in out, out
+    words = [library, "patience=50", "length=4"]
     code, out = launch(tmp_path, "host", words, "--allow-change=patience,steps")
     assert code == EXIT_OK and "extending the run" in out, out
     result = json.loads((tmp_path / "host/result.json").read_text())
@@ -76,16 +79,35 @@ def test_an_allowed_learning_rate_applies_from_the_checkpoint(tmp_path: Path, li
     assert (rates[7], rates[8]) == (0.04, 0.01)
 
 
-def test_two_ranks_have_the_results_of_torchrun(tmp_path: Path) -> None:
-    words = ["transformers"]
-    result = train_through_faults(tmp_path, words, "--ranks-per-group=2", faults=("5-SIGKILL", "7-SIGTERM"))
+NEEDS_DEEPSPEED = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="needs deepspeed")
+
+
+@pytest.mark.parametrize(
+    "features", ["", *(pytest.param(each, marks=NEEDS_DEEPSPEED) for each in ("zero=2", "zero=3"))]
+)
+def test_two_ranks_have_the_results_of_torchrun(tmp_path: Path, features: str) -> None:
+    words = ["transformers", *features.split()]
+    env = {"DS_ACCELERATOR": "cpu"}
+    result = train_through_faults(tmp_path, words, "--nproc-per-node=2", faults=("5-SIGKILL", "7-SIGTERM"), **env)
     torchrun = ("-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}")
-    assert result == train_plainly(tmp_path, words, *torchrun)
+    expected = train_plainly(tmp_path, words, *torchrun, **env)
+    if features == "zero=3":  # the trainer counts only the parameters that happen to be gathered
+        del result["logs"][-1]["total_flos"], expected["logs"][-1]["total_flos"]
+    assert result["saved"] and result == expected
 
 
 def test_ddp_spawn_runs_on_the_launched_ranks(tmp_path: Path) -> None:
     result = train_through_faults(tmp_path, ["lightning", "ddp_spawn"], faults=("5-SIGKILL", "8-SIGTERM"))
     assert result == train_plainly(tmp_path, ["lightning", "ddp"], FORKED_EXECS_CHILDREN="1")
+
+
+@pytest.mark.parametrize("feature", ["edited", "helper"])
+def test_a_trainer_that_needs_the_integration_gets_it(tmp_path: Path, feature: str) -> None:
+    result = train_through_faults(tmp_path, ["transformers", feature])
+    (tmp_path / "pool").mkdir()
+    code, out = launch(tmp_path / "pool", "host", ["transformers"], "--data-parallel=1")
+    assert code == EXIT_OK, out
+    assert result["weights"] == json.loads((tmp_path / "pool/host/result.json").read_text())["weights"]
 
 
 def test_a_new_host_needs_no_copy_of_the_checkpoint_that_the_run_began_with(tmp_path: Path) -> None:
