@@ -68,7 +68,7 @@ def test_an_unchanged_trainer_has_the_plain_bits_after_a_stop(gpu: Runner, tmp_p
         env |= {"USE_HUB_KERNELS": "NO", "HF_HUB_OFFLINE": "1"}
         return gpu.python(*words, model, env=env, preload=["trl.trainer.sft_trainer"], cwd=tmp_path / directory)
 
-    launch = ("-P", "-m", "outlast.cli", "launch", SCRIPT, "--find-loops=true", "--run-dir=run", "--page=off", "--")
+    launch = ("-P", "-m", "outlast.cli", "launch", SCRIPT, "--run-dir=run", "--page=off", "--")
     results = [python("plain", SCRIPT), python("faults", *launch, STOP_AT="3"), python("faults", *launch)]
     output = "".join(result.output for result in results)
     assert [result.code for result in results] == [EXIT_OK, EXIT_STOPPED, EXIT_OK] and "] warning:" not in output, (

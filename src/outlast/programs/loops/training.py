@@ -109,6 +109,8 @@ class ScriptTraining:
         """Exists from a start with an allowed change until its first step."""
         self._has_own_resume = False
 
+        if torch.cuda.is_initialized():  # the script may have set up its weights on another stream, as Lightning does
+            torch.cuda.synchronize()
         settings = run_settings(launch_context, run_dir=str(launch_context.run_dir))
         config = with_values(settings.config, {"training.steps": OPEN_ENDED_STEPS, "training.accumulation": "exact"})
         self._objects = objects = script_objects(packages, config.checkpoint.allow_change, is_manual)
