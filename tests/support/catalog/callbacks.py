@@ -126,4 +126,9 @@ class CallbackTraining:
         return [json.loads(line) for line in lines]
 
 
-KIND = Kind(lambda: sorted(callbacks.__all__), CallbackTraining, healed="EMAWeightAveraging")
+KIND = Kind(
+    lambda: sorted(callbacks.__all__),
+    CallbackTraining,
+    healed="EMAWeightAveraging",
+    fault_step=CallbackTraining.fault_step,
+)

@@ -70,12 +70,14 @@ class Kind:
         build: Returns the training of an entry.
         healed: The entry that also heals on two groups.
         preload: Imports what only one entry needs, so that its runs don't each repeat that.
+        fault_step: That of its trainings.
     """
 
     names: Callable[[], list[str]]
     build: Callable[[str], Training]
     healed: str
     preload: Callable[[str], object] = lambda name: None
+    fault_step: int = 3
 
 
 def load_kind(kind: str) -> Kind:

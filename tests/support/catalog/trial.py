@@ -39,7 +39,7 @@ def try_alone(entry: str, directory: Path) -> Verdict:
         return _untested(entry, plain)
     checkpoints = [
         f"--checkpoint.store={directory}/store",
-        "--checkpoint.interval=1",
+        f"--checkpoint.interval={load_kind(entry.partition('/')[0]).fault_step}",
         "--checkpoint.async_mode=disabled",
     ]
     launch = [*OUTLAST, "launch", PROGRAM, "--find-loops=true", "--page=off", *checkpoints, "--", entry, "alone"]

@@ -324,11 +324,24 @@ class ScriptTraining:
         """Return whether a resume moves an iterator to its position, or all those that an object holds."""
         if not (self.cursor.positions and self.cursor.is_resumable):  # no loop will continue from here
             return True
-        if id(value) in self._header_ids.values() or self._loaders.restores(value) or self._iterators.restores(value):
+        if self._has_position(value):
             return True
-        held = [each for _, each in reachable(value, children=members_of) if each is not value]
+
+        def members_within(owner: Any) -> list[tuple[Any, Any]]:
+            return [] if owner is value else members_of(owner)  # an iterator may refer back to its holder
+
+        def wraps_position(iterator: Any) -> bool:
+            parts = (each for _, each in reachable(iterator, children=members_within))
+            return any(isinstance(each, Queue) or self._has_position(each) for each in parts)
+
+        held = (each for _, each in reachable(value, children=members_of) if each is not value)
         iterators = [each for each in held if isinstance(each, Iterator | Queue)]
-        return bool(iterators) and all(isinstance(each, Queue) or self._restores_iterator(each) for each in iterators)
+        return bool(iterators) and all(map(wraps_position, iterators))
+
+    def _has_position(self, value: Any) -> bool:
+        return (
+            id(value) in self._header_ids.values() or self._loaders.restores(value) or self._iterators.restores(value)
+        )
 
     def wants_moments(self, depth: int) -> bool:
         """Return whether a checkpoint may be needed in the pass that an outer loop begins now."""

@@ -74,6 +74,30 @@ def test_a_generator_that_the_innermost_loop_replaces_continues(tmp_path: Path) 
     check_source(tmp_path, "make = lambda: one_epoch(rows, 1, 2, length=4)\nsource = make()", "take()")
 
 
+MUTUAL = """
+class Stage:
+    def __init__(self, items, consumer=None):
+        self.items, self.consumer = items, consumer
+        self.source = Stage(items, self) if consumer is None else None
+    def __iter__(self):
+        return self
+    def __next__(self):
+        return next(self.source or self.items)
+
+class Lazy:
+    stage = None
+    def __call__(self):
+        self.stage = self.stage or Stage(forever(steady))
+        return next(self.stage)
+
+lazy = Lazy()
+"""
+
+
+def test_wrappers_that_refer_to_each_other_continue(tmp_path: Path) -> None:
+    check_source(tmp_path, MUTUAL, "lazy()")
+
+
 LAZY_LOADER = """
 class Remembering(DataLoader):
     def __iter__(self):

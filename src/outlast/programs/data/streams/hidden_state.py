@@ -83,7 +83,9 @@ def reachable(*roots: Any, children: Children | None = None) -> Iterator[tuple[s
         for name, value in (children or children_of)(owner):
             if not isinstance(value, _SCALARS) and id(value) not in seen:
                 seen.add(id(value))
-                pending.append((f"{path}.{name}", value))
+                # An optimizer's state is keyed by parameters. Printing one is slow, and waits for the GPU.
+                label = "tensor" if isinstance(name, torch.Tensor) else name
+                pending.append((f"{path}.{label}", value))
 
 
 def children_of(owner: Any) -> list[tuple[Any, Any]]:
