@@ -113,7 +113,12 @@ def train_transformers() -> None:
         )
     else:
         arguments = transformers.TrainingArguments(**arguments)
-        trainer = transformers.Trainer(model, arguments, None, rows, rows[:4], callbacks=callbacks)
+        data = rows
+        if "stream" in FEATURES:  # which Accelerate reads on rank 0, and sends to the other ranks
+            import datasets
+
+            data = datasets.Dataset.from_list(rows).to_iterable_dataset(2).shuffle(seed=1, buffer_size=5)
+        trainer = transformers.Trainer(model, arguments, None, data, rows[:4], callbacks=callbacks)
     trainer.train(resume_from_checkpoint=os.environ.get("START"))
     trainer.save_model("final")
     timings = ("_runtime", "_per_second")

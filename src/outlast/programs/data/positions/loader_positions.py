@@ -332,7 +332,8 @@ class LoaderPositions:
         if not iterator.position and self._stored is None:
             self._forget_finished(iterator.source, iterator.source.passes[-_NUM_UNFORGOTTEN:])
         active = self._active
-        reference = self._generator_of.get(iterator.record) or self._reader_of(outermost_generator(sys._getframe(2)))
+        reference = self._generator_of.get(iterator.record)
+        reference = reference or self._reader_of(outermost_generator(sys._getframe(2), iterator))
         generator = reference()
         if active and active.stored and not iterator.is_restored:
             reader = generator if generator and generator.stored else active

@@ -158,13 +158,22 @@ class Reader:
         return cls(**(state | {"passes": passes, "entered": entered}))
 
 
-def outermost_generator(frame: types.FrameType | None) -> types.FrameType | None:
-    """Return the last of the generators' frames that follow one another on the stack, starting with a given one."""
+def outermost_generator(frame: types.FrameType | None, iterator: object) -> types.FrameType | None:
+    """Return the frame of the outermost generator through which an iterator is read, given the frame that reads it."""
+    # A generator may have passed its iterator to a function, as Accelerate's loader for streams does.
+    while frame and not _is_generator(frame):
+        frame = frame.f_back
+        if frame and not any(each is iterator for each in frame.f_locals.values()):
+            return None
     found = None
-    while frame and frame.f_code.co_flags & inspect.CO_GENERATOR and not has_training_loop(frame.f_code):
+    while frame and _is_generator(frame) and not has_training_loop(frame.f_code):
         found = frame
         frame = frame.f_back
     return found
+
+
+def _is_generator(frame: types.FrameType) -> bool:
+    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
 
 
 def summarize_variables(frame: types.FrameType) -> dict[str, Any]:

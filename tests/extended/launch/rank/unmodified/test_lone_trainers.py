@@ -25,6 +25,8 @@ from tests.system.launch.rank.unmodified.test_lone_trainers import (
         "lightning workers",
         "trl epochs tensorboard",
         "transformers workers",
+        "transformers stream steps=18",
+        "transformers stream steps=18 workers",
     ],
 )
 def test_faults_change_no_result(tmp_path: Path, features: str) -> None:
@@ -83,7 +85,7 @@ NEEDS_DEEPSPEED = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), 
 
 
 @pytest.mark.parametrize(
-    "features", ["", *(pytest.param(each, marks=NEEDS_DEEPSPEED) for each in ("zero=2", "zero=3"))]
+    "features", ["", "stream steps=12", *(pytest.param(each, marks=NEEDS_DEEPSPEED) for each in ("zero=2", "zero=3"))]
 )
 def test_two_ranks_have_the_results_of_torchrun(tmp_path: Path, features: str) -> None:
     words = ["transformers", *features.split()]
