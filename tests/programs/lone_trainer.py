@@ -7,6 +7,7 @@ what it has logged. `FAULTS` names a directory with a file `STEP-SIGNAL` for eac
 import hashlib
 import inspect
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -155,6 +156,8 @@ def train_lightning() -> None:
             return DataLoader(self.rows, 4, shuffle=True, num_workers=2 * ("workers" in FEATURES))
 
         def val_dataloader(self) -> DataLoader:
+            if "workers" in FEATURES:
+                return DataLoader(self.rows[:8], 4, num_workers=1, persistent_workers=True, collate_fn=torch.stack)
             return DataLoader(torch.randn(8, 4), 4)
 
         def training_step(self, batch: torch.Tensor) -> torch.Tensor:
@@ -207,5 +210,7 @@ def train_lightning() -> None:
 
 
 if __name__ == "__main__":
+    if "fork" in FEATURES:  # which starts workers much faster
+        multiprocessing.set_start_method("fork", force=True)
     torch.manual_seed(1)
     train_lightning() if LIBRARY == "lightning" else train_transformers()

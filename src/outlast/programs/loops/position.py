@@ -30,6 +30,7 @@ class Place:
         rngs_at_moments: The same at each moment that leads to the place.
         loaders: The state of `LoaderPositions`.
         iterators: That of `IteratorPositions`.
+        evaluation_loaders: The result of `TrainerAdapter.evaluation_loaders`.
     """
 
     loops: Sequence[LoopPosition]
@@ -37,6 +38,7 @@ class Place:
     rngs_at_moments: Mapping[int, Mapping[str, Any]]
     loaders: dict[str, Tensor]
     iterators: dict[str, Tensor] = field(default_factory=dict)
+    evaluation_loaders: Sequence[str] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,6 +6,7 @@ The loops don't tell that. Lightning has `while` loops, and transformers leaves 
 import math
 import sys
 import traceback
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -43,6 +44,13 @@ class TrainerAdapter:
     def withdraw_stop(self) -> None:
         """Clear the flag in which the trainer keeps its decision to stop, so that it decides again."""
 
+    def evaluation_loaders(self) -> list[str]:
+        """Return the names of the loaders with persistent workers that the trainer has made for its evaluations."""
+        return []
+
+    def make_evaluation_loaders(self, names: Sequence[str]) -> None:
+        """Make those that this process lacks. Otherwise, a later evaluation would draw a seed for new workers."""
+
     def _plan(self) -> TrainerPlan | None:
         return None
 
@@ -60,6 +68,17 @@ class _Transformers(TrainerAdapter):
 
     def withdraw_stop(self) -> None:
         self._trainer.control.should_training_stop = self.has_flagged_limit()
+
+    def evaluation_loaders(self) -> list[str]:
+        return [*getattr(self._trainer, "_eval_dataloaders", ())]
+
+    def make_evaluation_loaders(self, names: Sequence[str]) -> None:
+        datasets = self._trainer.eval_dataset
+        for name in names:
+            if isinstance(datasets, dict) and name in datasets:
+                self._trainer.get_eval_dataloader(name)
+            elif datasets is not None:
+                self._trainer.get_eval_dataloader()
 
     def _plan(self) -> TrainerPlan:
         state = self._trainer.state
@@ -80,6 +99,15 @@ class _Lightning(TrainerAdapter):
 
     def withdraw_stop(self) -> None:
         self._trainer.should_stop = False
+
+    def evaluation_loaders(self) -> list[str]:
+        combined = self._epoch_loop.val_loop._combined_loader
+        loaders = combined.flattened if combined is not None else ()
+        return ["val"] if any(getattr(each, "persistent_workers", False) for each in loaders) else []
+
+    def make_evaluation_loaders(self, names: Sequence[str]) -> None:
+        if self._epoch_loop.val_loop._combined_loader is None:
+            self._epoch_loop.val_loop.setup_data()
 
     def _plan(self) -> TrainerPlan:
         trainer = self._trainer

@@ -404,6 +404,9 @@ class ScriptTraining:
         resume = self._resume
         assert resume is not None
         with self._restoring():
+            if resume.place.evaluation_loaders and not self.ending:
+                resume.restore_values()  # which brings them back if they could be stored
+                self._state.trainer.make_evaluation_loaders(resume.place.evaluation_loaders)
             self._iterators.finish_replay(self._loaders, resume.restore_values)
             self._muted_output.discard()
             if (files := self._engine.launcher.files) and not self.ending:
@@ -648,7 +651,9 @@ class ScriptTraining:
             self._tracker.lost.add(name, problem)
         numbers = [*self.cursor.moments, self.record_moment()] if records_moment else self.cursor.moments
         moments = {number: self._moments.rngs[number] for number in numbers}
-        return Place(self.cursor.positions, read_rngs(), moments, loaders, iterators)
+        return Place(
+            self.cursor.positions, read_rngs(), moments, loaders, iterators, self._state.trainer.evaluation_loaders()
+        )
 
     # End -------------------------------------------------------------------------------------------
 

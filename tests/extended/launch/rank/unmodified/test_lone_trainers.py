@@ -26,7 +26,8 @@ from tests.system.launch.rank.unmodified.test_lone_trainers import (
         "trl epochs tensorboard",
         "transformers workers",
         "transformers stream steps=18",
-        "transformers stream steps=18 workers",
+        "transformers stream steps=18 workers fork",
+        "lightning workers unchecked fork",
     ],
 )
 def test_faults_change_no_result(tmp_path: Path, features: str) -> None:
