@@ -4,6 +4,7 @@ It shuffles, has dropout, evaluates and saves the trainer's checkpoints. `result
 what it has logged. `FAULTS` names a directory with a file `STEP-SIGNAL` for each signal that it sends itself once.
 """
 
+import contextlib
 import hashlib
 import inspect
 import json
@@ -13,6 +14,7 @@ import signal
 import sys
 import textwrap
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -190,6 +192,11 @@ def train_lightning() -> None:
         chosen.append(callbacks.ModelPruning("l1_unstructured", amount=0.1))
     if "tqdm" in FEATURES:
         chosen.append(callbacks.TQDMProgressBar())
+    if "config" in FEATURES:  # the callback of `LightningCLI`, whose parser needs another package
+        from lightning.pytorch.cli import SaveConfigCallback
+
+        parser = SimpleNamespace(save=lambda config, path, **_: Path(path).write_text(str(config)))
+        chosen.append(SaveConfigCallback(parser, FEATURES))
     logger = loggers.CSVLogger("logs")
     trainer = lightning.Trainer(
         devices=2 if "ddp" in FEATURES or "ddp_spawn" in FEATURES else "auto",
@@ -203,6 +210,15 @@ def train_lightning() -> None:
         val_check_interval=2 if "often" in FEATURES else None,
         reload_dataloaders_every_n_epochs=int("reload" in FEATURES),
     )
+    if "interrupted" in FEATURES:  # a first training that an exception ends, and whose checkpoint the second takes
+
+        def interrupt(trainer: Any, _: Any) -> None:
+            raise ValueError(trainer.save_checkpoint("first.ckpt"))
+
+        interruption = callbacks.LambdaCallback(on_train_epoch_end=interrupt)
+        with contextlib.suppress(ValueError):
+            lightning.Trainer(callbacks=[interruption], logger=False, enable_checkpointing=False).fit(Module(RATE))
+        os.environ["START"] = "first.ckpt"
     trainer.fit(module, ckpt_path=os.environ.get("START"))
     rows = Path(logger.log_dir, "metrics.csv").read_text().splitlines()
     best = os.path.relpath(checkpoints.best_model_path)

@@ -36,8 +36,8 @@ _PORT = "port its loop to outlast.run, as `outlast docs own-loop` shows"
 _NO_POOL = (
     "this run resumes its trainer unchanged, on one group, so no pool can share its steps: continue without one, or "
     "get its newest weights with `outlast download STORE DIR --weights` and start a new run from them in another "
-    "store. A run that begins with --data-parallel N, which may be 1, can be joined later if groups can share its "
-    "trainer's steps"
+    "store. A run that begins with --data-parallel N, which may be 1, can be joined later, unless it uses DeepSpeed "
+    "or another feature that needs a single group"
 )
 
 

@@ -18,6 +18,7 @@ from outlast.errors import exit_on_user_error
 from outlast.frameworks.monitors import monitor_of_lightning, monitor_of_transformers
 from outlast.launch.outputs import trainer_checkpoints
 from outlast.programs.evaluation_events import Evaluation
+from outlast.utils.import_hooks import when_imported
 from outlast.utils.patching import assigned
 
 Method = Callable[..., Any]
@@ -50,6 +51,7 @@ class LoneTrainers:
         with exit_on_user_error():
             is_new = trainer is not self._trainer and not self._is_in_probe()  # a subclass may call its base
             if is_new:
+                launch_context.pending_end.close()  # the script has caught the exception that ended an earlier training
                 self._before_training(trainer)
             if is_new and hasattr(trainer, "fit_loop"):
                 import_module("outlast.lightning.ranks.device_setup").check_devices(trainer)
@@ -123,6 +125,7 @@ class LoneTrainers:
         self._hook(callbacks.ModelCheckpoint, "_save_checkpoint", self._save_file, of_callback)
         self._hook(callbacks.LearningRateFinder, "lr_find", _try_out, of_callback)
         self._hook(callbacks.BatchSizeFinder, "scale_batch_size", _try_out, of_callback)
+        when_imported(f"{root}.cli", lambda cli: self._hook(cli.SaveConfigCallback, "setup", _save_config, of_callback))
 
     def _select_checkpoint(self, select: Method, connector: Any, *args: Any, **kwargs: Any) -> Any:
         selected = select(connector, *args, **kwargs)
@@ -170,6 +173,16 @@ def _note_best(trainer: Any) -> None:
         if trainer.args.save_only_model:  # it may be another host's, and must outlast the next best one
             trainer_checkpoints.note_only_weights(best)
         trainer_checkpoints.note_best(best, launch_context.training)
+
+
+def _save_config(save: Method, callback: Any, *args: Any, **kwargs: Any) -> None:
+    """Let `LightningCLI` replace the config file that an earlier start of this training has saved."""
+    from outlast.programs.api.resume.adopted_entries import stored_fingerprint  # it imports the engine
+
+    assert launch_context.run_dir
+    has_started = bool(stored_fingerprint(launch_context.run_dir))
+    with assigned(callback, "overwrite", callback.overwrite or has_started):
+        save(callback, *args, **kwargs)
 
 
 def _try_out(search: Method, *args: Any, **kwargs: Any) -> Any:

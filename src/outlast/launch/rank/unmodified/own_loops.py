@@ -21,7 +21,7 @@ from outlast.config.context.loop_plan import LoopPlan, ProbeSite, trainer_of
 from outlast.config.context.remedies import ONE_HOST_REMEDY, OWN_RESUME_REMEDY
 from outlast.core.parallel import first_line
 from outlast.core.run_dir.checkpoint_files import checkpoint_steps
-from outlast.errors import UserError
+from outlast.errors import UserError, report_exit
 from outlast.launch.rank.spawned.discovery import SpawnWatcher, intercepting_spawn, may_spawn
 from outlast.launch.rank.unmodified.detection import imports_outlast, uses_outlast
 from outlast.launch.rank.unmodified.plain_loop import TRAINER_MODULES, UnresumableTime, reject
@@ -188,7 +188,8 @@ class OwnLoops:
             )
 
     def _is_watching(self) -> bool:
-        return not (self._is_managed or launch_context.is_probing or _is_training())
+        is_protected = _is_training() and not launch_context.run_exit_code
+        return not (self._is_managed or launch_context.is_probing or is_protected)
 
     def _on_update(self, update: Update) -> None:
         includes_trainers = self._is_forced or self._plan.includes_trainers
@@ -197,7 +198,9 @@ class OwnLoops:
         may_use_integration = not (self._is_forced or self._plan.nests) and _is_in_trainer()
         if may_use_integration and is_in_loop_without_source():  # as with Unsloth, which edits the trainer's code
             self._start_again(replace(self._plan, includes_trainers=False, needs_integration=True))
-        if not update.loops:
+        if launch_context.run_exit_code:
+            self._on_update_after_failure()
+        elif not update.loops:
             self._on_unresumable_update(
                 "makes its optimizer steps in no `for` or `while` loop that outlast can resume: expected one that is "
                 "in a source file"
@@ -235,6 +238,15 @@ class OwnLoops:
             self._add_nest(update)
         obstacle = _describe_obstacle(loops) or "that can't be a training of its own: launch it separately"
         self._on_unresumable_update(f"trains again in {loops[-1]}, but {obstacle}")
+
+    def _on_update_after_failure(self) -> None:
+        """End a script that has caught its training's failure, unless it only makes a few further trial steps."""
+        if self._unresumable_time.add_update():
+            report_exit(
+                f"the script trains on without checkpoints, after it has caught {launch_context.run_error}: expected "
+                "that error to end it. If it searches for a batch size that fits, give it that size"
+            )
+            os._exit(launch_context.run_exit_code)  # it would catch an exception again
 
     def _on_unresumable_update(self, why: str, is_too_long: bool = False) -> None:
         """Note why an update gets no checkpoint, and reject the script once that is more than a warm-up."""

@@ -5,10 +5,11 @@ import json
 from pathlib import Path
 
 import pytest
+from forked import FRAMEWORKS, outlast
 from tracker_services import wandb_service
 
 from outlast.core.events import read_events
-from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.launch.helpers.lighthouse import free_port
 from tests.system.launch.rank.unmodified.test_lone_trainers import (
     launch,
@@ -23,6 +24,8 @@ from tests.system.launch.rank.unmodified.test_lone_trainers import (
         "lightning pruning tqdm often reload",
         "lightning stream often unchecked",
         "lightning workers",
+        "lightning config",
+        "lightning interrupted",
         "trl epochs tensorboard",
         "transformers workers",
         "transformers stream steps=18",
@@ -134,3 +137,25 @@ def test_weights_and_biases_shows_one_run(tmp_path: Path) -> None:
         result = train_through_faults(tmp_path, ["transformers", "wandb"], **service.env(tmp_path))
     losses = [row["loss"] for row in result["logs"] if "loss" in row]
     assert len(service.run_ids) == 1 and [*dict.fromkeys(service.history("train/loss"))] == losses
+
+
+BATCH_SIZE_SEARCH = """
+import sys, torch, transformers
+sys.modules["outlast.launch.rank.unmodified.plain_loop"].MAX_UNRESUMABLE_S = 1e-9
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        torch.empty(2**50 if len(x) > 8 else 1)
+        return {"loss": super().forward(x).square().mean()}
+
+arguments = transformers.TrainingArguments("out", per_device_train_batch_size=9, auto_find_batch_size=True)
+transformers.Trainer(Model(1, 1), arguments, train_dataset=[{"x": torch.ones(1)}] * 50).train()
+"""
+
+
+def test_a_trainer_that_trains_on_after_a_failure_is_ended(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(BATCH_SIZE_SEARCH)
+    done = outlast("launch", "train.py", "--page=off", cwd=tmp_path, server=FRAMEWORKS)
+    output = done.stdout + done.stderr
+    assert done.returncode == EXIT_FAILED and "trains on without checkpoints, after it has caught" in output, output
+    assert "train_runtime" not in output, output

@@ -46,6 +46,7 @@ def train_through_faults(
         (directory / "faults" / name).touch()
     code, first = launch(directory, "first", words, *options, **env)
     assert code == EXIT_STOPPED and "resumed from step" in first and "warning:" not in first, first
+    assert "Traceback" not in first, first
     (directory / "first").rename(directory / "lost")
     code, second = launch(directory, "second", words, *options, **env)
     assert code == EXIT_OK and "resumed from step" in second and "warning:" not in second, second
