@@ -6,9 +6,9 @@ Trains a Llama with LoRA on every linear layer with transformers' Trainer: two m
 thread. The layers are so narrow that a step is almost all Python, which is the part that a GPU can't hide. The
 variants' processes take turns step by step, because a shared machine's speed varies within seconds. Prints one line:
 
-    plain, float, exact        median CPU time of a step in milliseconds: `python`, and `outlast launch` with
-                               float or exact accumulation
-    float_ratio, exact_ratio   relative to the plain step of the same turn: median, first and third quartile
+    plain, alone, float, exact   median CPU time of a step in milliseconds: `python`, `outlast launch` without flags,
+                                 and the integration with float or exact accumulation
+    NAME_ratio                   relative to the plain step of the same turn: median, first and third quartile
 """
 
 import argparse

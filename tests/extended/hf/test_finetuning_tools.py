@@ -31,6 +31,8 @@ REQUIREMENTS = {
 }
 TORCH = "torch==2.13.0"
 """The newest release that all of these tools accept."""
+PYTHON = "3.13"
+"""LLaMA-Factory pins a release of `datasets` that fails on a newer one."""
 PROGRAMS = {"llamafactory": "llamafactory-cli", "axolotl": "-m axolotl.cli.train", "swift": "-m swift.cli.sft"}
 PROGRAMS["unsloth"] = str(PROGRAMS_DIR / "unsloth_lora.py")
 TRAINING_MODULES = {"llamafactory": "llamafactory.train.tuner", "swift": "swift.pipelines.train.sft"}
@@ -50,13 +52,13 @@ def python_of(tool: str) -> Path:
     venv, needed = ENVIRONMENTS / tool, [*REQUIREMENTS[tool], TORCH]
     python, stamp = venv / "bin/python", venv / "installed"
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    key = json.dumps([needed, str(ROOT), project])  # the installation is editable, so it belongs to one clone
+    key = json.dumps([PYTHON, needed, str(ROOT), project])  # the installation is editable, so it belongs to one clone
     with FileLock(f"{venv}.lock"):
         if not (stamp.exists() and stamp.read_text() == key):
             uv = functools.partial(subprocess.run, check=True, timeout=1800)
             command = [sys.executable, "-m", "uv", "--quiet"]
             links = [f"--find-links={each}" for each in os.environ.get("PIP_FIND_LINKS", "").split()]
-            uv([*command, "venv", "--allow-existing", f"--python={sys.executable}", venv])
+            uv([*command, "venv", "--allow-existing", f"--python={PYTHON}", venv])
             uv([*command, "pip", "install", f"--python={python}", *links, *needed, "-e", f"{ROOT}[hf]"])
             # Their native libraries don't load beside a CPU build of torch, and text needs neither.
             uv([*command, "pip", "uninstall", f"--python={python}", "torchvision"])
