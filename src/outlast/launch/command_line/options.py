@@ -52,7 +52,6 @@ MAX_RANKS = 1000
 _POOL_KEYS = (
     "data_parallel",
     "groups",
-    "with_others",
     "training.accumulation",
     "fault_tolerance.group_size",
     "fault_tolerance.codec",

@@ -141,8 +141,9 @@ class ScriptResume:
     def withdraw_trainer_stop(self) -> None:
         """Let a finished trainer decide again. A callback's stop stands, unless the user asks for more steps."""
         allowed = self._engine.config.checkpoint.allow_change
-        wants_steps = self.is_changed and STEPS in allowed and CODE not in allowed
-        if self.extension and (self.extension.exit.has_flagged_limit or wants_steps):
+        # Unlike `_asks_for_steps`, this also holds when the flag is repeated for a further change.
+        overrides_callbacks = self.is_changed and STEPS in allowed and CODE not in allowed
+        if self.extension and (self.extension.exit.has_flagged_limit or overrides_callbacks):
             self._state.trainer.withdraw_stop()
 
     def begin_extension(self) -> None:

@@ -8,6 +8,7 @@ import sys
 import traceback
 from collections.abc import Sequence
 from contextlib import suppress
+from operator import length_hint
 from typing import Any, NamedTuple
 
 
@@ -70,15 +71,19 @@ class _Transformers(TrainerAdapter):
         self._trainer.control.should_training_stop = self.has_flagged_limit()
 
     def evaluation_loaders(self) -> list[str]:
-        return [*getattr(self._trainer, "_eval_dataloaders", ())]
+        given = self._trainer.eval_dataset
+        datasets = given if isinstance(given, dict) else {"eval": given}
+        # A loader over a dataset that the script has passed to `evaluate` can't be made again.
+        return [
+            name
+            for name, loader in getattr(self._trainer, "_eval_dataloaders", {}).items()
+            if datasets.get(name) is not None and length_hint(datasets[name]) == length_hint(loader.dataset)
+        ]
 
     def make_evaluation_loaders(self, names: Sequence[str]) -> None:
-        datasets = self._trainer.eval_dataset
+        has_several = isinstance(self._trainer.eval_dataset, dict)
         for name in names:
-            if isinstance(datasets, dict) and name in datasets:
-                self._trainer.get_eval_dataloader(name)
-            elif datasets is not None:
-                self._trainer.get_eval_dataloader()
+            self._trainer.get_eval_dataloader(name if has_several else None)
 
     def _plan(self) -> TrainerPlan:
         state = self._trainer.state

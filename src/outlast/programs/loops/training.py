@@ -331,7 +331,8 @@ class ScriptTraining:
             return [] if owner is value else members_of(owner)  # an iterator may refer back to its holder
 
         def wraps_position(iterator: Any) -> bool:
-            parts = (each for _, each in reachable(iterator, children=members_within))
+            found = reachable(iterator, children=members_within)
+            parts = (each for _, each in found if isinstance(each, Iterator | Queue))
             return any(isinstance(each, Queue) or self._has_position(each) for each in parts)
 
         held = (each for _, each in reachable(value, children=members_of) if each is not value)

@@ -65,6 +65,7 @@ def rehearse_command(args: Sequence[str]) -> int:
     if flags := [f"--{name}" for name in _MULTI_HOST if getattr(given, name.replace("-", "_")) is not None]:
         _log(f"ignoring {', '.join(flags)}: all groups run on this host, so the times include no network")
     is_pool = any(getattr(given, name) is not None for name in ("with_others", "lighthouse", "bucket", "ray"))
+    is_pool = is_pool and given.nodes_per_group is None  # the hosts of one group are no pool
     if program and is_pool and not sources.preview({"groups": int, "data_parallel": int}).explicit_values:
         options = ["--groups=1", *options]  # so that a trainer is run as in that pool
     is_built_in = not program and sources.trainer() == DEFAULT_TRAINER

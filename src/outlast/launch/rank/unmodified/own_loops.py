@@ -72,6 +72,7 @@ class OwnLoops:
         """Holds what stays replaced for the life of the process."""
         self._num_steps = 0
         self._unresumable_time = UnresumableTime()
+        self._time_after_failure = UnresumableTime()
         self.spawn_watcher = SpawnWatcher(plan, self._on_spawned_ranks)
 
     def install(self, before_training: Callable[[], None]) -> None:
@@ -241,7 +242,7 @@ class OwnLoops:
 
     def _on_update_after_failure(self) -> None:
         """End a script that has caught its training's failure, unless it only makes a few further trial steps."""
-        if self._unresumable_time.add_update():
+        if self._time_after_failure.add_update() and launch_context.config.checkpoint.enable:
             report_exit(
                 f"the script trains on without checkpoints, after it has caught {launch_context.run_error}: expected "
                 "that error to end it. If it searches for a batch size that fits, give it that size"
