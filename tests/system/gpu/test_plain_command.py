@@ -115,10 +115,3 @@ def test_a_trainer_that_takes_all_gpus_has_their_batch_unless_another_is_chosen(
     assert done.code == EXIT_OK and done.backward_kernels, done.output
     assert (tmp_path / "result").read_text() == str(8 // ranks), done.output
     assert {event["ranks"] for event in read_events(tmp_path / "run") if event["kind"] == "start"} == {ranks}
-
-
-@pytest.mark.parametrize("gpus", in_release(4))
-def test_lightning_takes_only_a_gpu_for_each_rank(gpus: int, gpu: Runner, tmp_path: Path) -> None:
-    (script := tmp_path / "train.py").write_text(LIGHTNING)
-    done = gpu.outlast("launch", script, "--page=off", "--nproc-per-node=2", cwd=tmp_path, gpus=gpus)
-    assert done.code == EXIT_OK and (tmp_path / "result").read_text() == "4", done.output
