@@ -8,7 +8,7 @@
 whose arithmetic is negligible. The plain script and one under `outlast launch` take turns of four steps. Prints one
 JSON line, with the median CPU time per step of each in milliseconds, and the median and quartiles of their ratio.
 
-`trainer` runs transformers' `Trainer` with `--find-loops true`, so its update is inside three loops. A turn is one step
+`trainer` runs transformers' `Trainer`, whose update is inside three loops. A turn is one step
 of a narrow Llama, which also sleeps for 2.1 s. It prints the same figures, and the median and the mean of the CPU time
 that outlast adds to a step. The mean includes the steps at powers of two, after which the script is examined.
 
@@ -116,7 +116,7 @@ def time_resume(batches: int, position: int) -> float:
 
 def time_trainer(turns: int, layers: int, accumulation: int) -> dict[str, object]:
     """Return the CPU time of a `Trainer`'s long steps, and how much of it outlast adds, in milliseconds."""
-    variants = {"plain": None, "launched": ["--find-loops=true"]}
+    variants = {"plain": None, "launched": []}
     seconds = measure_turns(END_TURN + TRAINER, [turns, layers, accumulation], variants, turns)
     added = [1e3 * (launched - plain) for launched, plain in zip(seconds["launched"], seconds["plain"], strict=True)]
     figures = {"added": round(statistics.median(added), 1), "mean_added": round(statistics.mean(added), 1)}
