@@ -9,6 +9,8 @@ EXCEPTIONS = {
     "masked/ibert": "embeddings_act1.x_min",
 }
 """An entry that doesn't survive -> what its warning or error must name. docs/reference/supported.md lists them."""
+WARNED_ALONE = {"masked/reformer": "torch.seed()"}
+"""An entry that is rightly warned of as an unchanged loop -> what that warning must name."""
 
 _REQUIRED = (
     r"causal/(llama|qwen|gemma|mistral|ministral|mixtral|deepseek|glm|phi|gpt_oss).*",

@@ -45,7 +45,7 @@ def try_alone(entry: str, directory: Path) -> Verdict:
     launch = [*OUTLAST, "launch", PROGRAM, "--find-loops=true", "--page=off", *checkpoints, "--", entry, "alone"]
     stopped = _run(directory / "stopped", *launch)
     resumed = _run(directory / "resumed", *launch)
-    return judge_alone(plain, stopped, resumed)
+    return judge_alone(entry, plain, stopped, resumed)
 
 
 def try_heal(entry: str, directory: Path) -> Verdict:

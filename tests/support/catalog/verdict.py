@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from catalog.expectations import EXCEPTIONS
+from catalog.expectations import EXCEPTIONS, WARNED_ALONE
 
 ROUNDING = {"rtol": 1e-4, "atol": 1e-5}
 """How far a run may be from the plain one. An update changes a weight by about 1e-2."""
@@ -81,15 +81,17 @@ def judge(entry: str, plain: Outcome, undisturbed: Outcome, stopped: Outcome, re
     return Verdict(Status.SURVIVES, "rounds unlike the plain run" if difference(undisturbed, plain) else "")
 
 
-def judge_alone(plain: Outcome, stopped: Outcome, resumed: Outcome) -> Verdict:
-    """Judge an entry that is resumed as an unchanged loop. It has no exception, and no difference is rounding."""
+def judge_alone(entry: str, plain: Outcome, stopped: Outcome, resumed: Outcome) -> Verdict:
+    """Judge an entry that is resumed as an unchanged loop. No difference from the plain run is rounding."""
     if problem := _restart_problem(plain, stopped, resumed):
         return Verdict(Status.FAILED, problem)
     if resumed.output.count("resumed from step") != 2:
         return Verdict(Status.FAILED, "it wasn't resumed after both faults")
-    if warnings := warnings_in(stopped.output + resumed.output):
-        return Verdict(Status.FAILED, f"false {warnings[0]}")
-    return Verdict(Status.SURVIVES)
+    warnings = warnings_in(stopped.output + resumed.output)
+    name = WARNED_ALONE.get(entry)
+    if false_warnings := [warning for warning in warnings if not (name and name in warning)]:
+        return Verdict(Status.FAILED, f"false {false_warnings[0]}")
+    return Verdict(Status.WARNED, warnings[0]) if warnings else Verdict(Status.SURVIVES)
 
 
 def _restart_problem(undisturbed: Outcome, stopped: Outcome, resumed: Outcome) -> str:
