@@ -1,7 +1,7 @@
 # Build from the root of the clone:
 #
-#     docker build -t outlast:0.7.0 -f deploy/Dockerfile .                                     # CPU
-#     docker build -t outlast:0.7.0-cuda -f deploy/Dockerfile --build-arg TORCH_INDEX_URL= .   # CUDA
+#     docker build -t outlast:0.8.0 -f deploy/Dockerfile .                                     # CPU
+#     docker build -t outlast:0.8.0-cuda -f deploy/Dockerfile --build-arg TORCH_INDEX_URL= .   # CUDA
 #
 # To include your script, put it into the clone and add `!train.py` to .dockerignore. The image then has it as
 # /outlast/train.py. Add the packages that it needs below. Give each build a new tag, because nodes reuse images.

@@ -55,7 +55,7 @@ spec:
         spec:
           containers:
             - name: ray
-              image: outlast:0.7.0
+              image: outlast:0.8.0
               imagePullPolicy: IfNotPresent
               envFrom:
                 - secretRef: { name: outlast }
@@ -79,7 +79,7 @@ spec:
               node.kubernetes.io/instance-type: m6i.xlarge
             containers:
               - name: ray
-                image: outlast:0.7.0
+                image: outlast:0.8.0
                 imagePullPolicy: IfNotPresent
                 envFrom:
                   - secretRef: { name: outlast }

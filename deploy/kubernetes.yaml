@@ -62,7 +62,7 @@ spec:
         node.kubernetes.io/instance-type: g6.xlarge
       containers:
         - name: outlast
-          image: outlast:0.7.0-cuda
+          image: outlast:0.8.0-cuda
           imagePullPolicy: IfNotPresent
           command: [outlast, launch]
           args:
