@@ -51,8 +51,9 @@ from outlast.launch.rank.rank_setup import (
 )
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.child_processes import prepare_children
+from outlast.launch.rank.unmodified.detection import has_started
 from outlast.launch.rank.unmodified.output_watch import watch_outputs
-from outlast.launch.rank.unmodified.supervision import has_started, prepare_own_resume, prepare_script
+from outlast.launch.rank.unmodified.supervision import prepare_own_resume, prepare_script
 from outlast.launch.rank.unmodified.torchft_scripts import describe_missing_variable
 from outlast.programs.effects.diverted_writes import diverting_writes
 from outlast.programs.records.script_start import ScriptStart

@@ -1,7 +1,8 @@
-"""Detection of whether a script has imported outlast itself, in which case the launcher leaves it alone."""
+"""Detection of whether a script has begun to train, or has imported outlast so that the launcher leaves it alone."""
 
 import sys
 import traceback
+from pathlib import Path
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
@@ -33,6 +34,13 @@ def imports_outlast() -> bool:
 def uses_outlast() -> bool:
     """Return whether the script imports outlast at all. One that only uses its helpers is written for a pool."""
     return bool(outlast._used & _HELPERS) or imports_outlast()
+
+
+def has_started(run_dir: Path) -> bool:
+    """Return whether any process has begun to train in a run directory."""
+    from outlast.programs.api.resume.adopted_entries import stored_fingerprint  # it imports the engine
+
+    return bool(stored_fingerprint(run_dir))
 
 
 def _user_scopes() -> list[dict[str, Any]]:

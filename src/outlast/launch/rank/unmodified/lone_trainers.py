@@ -17,6 +17,7 @@ from outlast.config.context.launch_context import launch_context
 from outlast.errors import exit_on_user_error
 from outlast.frameworks.monitors import monitor_of_lightning, monitor_of_transformers
 from outlast.launch.outputs import trainer_checkpoints
+from outlast.launch.rank.unmodified.detection import has_started
 from outlast.programs.evaluation_events import Evaluation
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.patching import assigned
@@ -177,11 +178,8 @@ def _note_best(trainer: Any) -> None:
 
 def _save_config(save: Method, callback: Any, *args: Any, **kwargs: Any) -> None:
     """Let `LightningCLI` replace the config file that an earlier start of this training has saved."""
-    from outlast.programs.api.resume.adopted_entries import stored_fingerprint  # it imports the engine
-
     assert launch_context.run_dir
-    has_started = bool(stored_fingerprint(launch_context.run_dir))
-    with assigned(callback, "overwrite", callback.overwrite or has_started):
+    with assigned(callback, "overwrite", callback.overwrite or has_started(launch_context.run_dir)):
         save(callback, *args, **kwargs)
 
 

@@ -15,7 +15,7 @@ from outlast.frameworks.callback_setup import RECORDS, initialize_once
 from outlast.launch.rank.unmodified.after_training import AfterTraining
 from outlast.launch.rank.unmodified.data_preparation import DataPreparation
 from outlast.launch.rank.unmodified.default_seed import RandomSeeds, use_default_seed
-from outlast.launch.rank.unmodified.detection import imports_outlast
+from outlast.launch.rank.unmodified.detection import has_started, imports_outlast
 from outlast.launch.rank.unmodified.listing_order import order_listings
 from outlast.launch.rank.unmodified.lone_trainers import LoneTrainers
 from outlast.launch.rank.unmodified.open_logs import link_to_first_file, owned_paths
@@ -128,10 +128,3 @@ def prepare_own_resume(plan: RankPlan) -> None:
     if rank_env.size == 1 and not plan.origins.get("ranks_per_group", Origin.DEFAULT).is_explicit:
         hide_torchrun_variables()
     launch_context.before_run = partial(reject, "the script calls outlast, which resumes it: omit --own-resume")
-
-
-def has_started(run_dir: Path) -> bool:
-    """Return whether any process has begun to train in a run directory."""
-    from outlast.programs.api.resume.adopted_entries import stored_fingerprint  # it imports the engine
-
-    return bool(stored_fingerprint(run_dir))

@@ -339,8 +339,12 @@ class LoaderPositions:
             reader = generator if generator and generator.stored else active
             if reader.stored and iterator.record not in reader.known:
                 self._follow_next_pass(iterator, reader.stored, len(reader.passes))
+        self._generator_of[iterator.record] = reference
+        return self._count_read(iterator, active, generator)
+
+    def _count_read(self, iterator: ObservedIterator, active: Reader | None, generator: Reader | None) -> int:
+        """Count a read for the reader that is being advanced and for the generator around it, if there are any."""
         record = iterator.record
-        self._generator_of[record] = reference
         loop = None if active is generator else active
         if loop and generator:
             loop.entered.setdefault(generator, generator.num_reads)

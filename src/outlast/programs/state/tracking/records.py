@@ -408,6 +408,11 @@ class RecordWriter(_References, Encoder):
             return record_types.encode_code(self, value)
         if kind is Kind.OPAQUE or tables.is_from_pandas(value):
             return self._whole(value)
+        return self._with_members(value, kind)
+
+    def _with_members(self, value: Any, kind: Kind) -> Any:
+        """Return a collection, a generator or an object, whose members are tracked."""
+        cls = type(value)
         contents = self.snapshot.view(value, self._at, kind).contents
         if contents is None or kind is Kind.VARIABLES:
             raise UnsupportedValue
@@ -428,6 +433,11 @@ class RecordWriter(_References, Encoder):
             if len(contents) >= columns.MIN_LENGTH and head[0] != "derived":
                 return self._columns(head, contents)
             return [*head, [*map(self.encode, parts)]]
+        return self._object(value, contents)
+
+    def _object(self, value: Any, contents: Any) -> Any:
+        """Return an object as its `__getstate__` describes it, or else with its attributes."""
+        cls = type(value)
         if cls.__module__ == "builtins":
             raise UnsupportedValue
         hidden = self.snapshot.scope.hidden_attributes(value)
@@ -437,7 +447,7 @@ class RecordWriter(_References, Encoder):
                 return record_types.encode_state(self, value, state)
         if self._can_recreate(value, hidden):
             return record_types.encode_object(self, value, contents | hidden, is_complete=True)
-        self._unsupported(value, kind)
+        self._unsupported(value, Kind.OBJECT)
         return record_types.encode_object(self, value, contents, is_complete=False)
 
     def _whole(self, value: Any) -> list[Any]:
