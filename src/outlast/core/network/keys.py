@@ -15,6 +15,8 @@ from datetime import datetime
 from functools import cache
 from typing import Any
 
+from outlast.core.network.tls_socket import TLSSocket
+
 SERVER_NAME = "outlast"
 """The host name in every certificate. The key identifies a peer, and its address doesn't."""
 _AUTHORITY_NAME = "outlast job"
@@ -88,8 +90,12 @@ class JobKey:
         """
         standard: Any = next(each for each in ssl.SSLContext.__mro__ if each.__module__ == "ssl")
         context = standard(protocol)
+        context.sslsocket_class = TLSSocket
         standard.__base__.minimum_version.__set__(context, ssl.TLSVersion.TLSv1_3)
         standard.__base__.verify_mode.__set__(context, ssl.CERT_REQUIRED)
+        # Since OpenSSL 3.5, the default key exchange needs full packets. On a path that drops those, a caller would
+        # never get as far as the check from which it learns to use small ones.
+        context.set_ecdh_curve("prime256v1")
         context.load_verify_locations(cadata=self.authority_pem.decode())
         with _as_path(self.certificate_pem) as certificate, _as_path(self.private_key_pem) as private_key:
             context.load_cert_chain(certificate, private_key)

@@ -17,6 +17,7 @@ from typing import Any
 
 from outlast.core.network.connections import PROBE, Greeting, close_in_children, end_encryption, set_options, shut_down
 from outlast.core.network.keys import JobKey
+from outlast.utils.background import DaemonThreadPool
 from outlast.utils.host.sockets import raise_open_file_limit
 from outlast.utils.messages.log import logger
 
@@ -87,6 +88,7 @@ class Listener:
         self._handshakes: dict[int, Handshake] = {}
         """By descriptor, the oldest first."""
         self._selector = selectors.DefaultSelector()
+        self._workers = DaemonThreadPool(f"connection to {name}")
         self._closed = threading.Event()
 
         sock.listen(socket.SOMAXCONN)
@@ -112,6 +114,7 @@ class Listener:
         self._drop_older_than(time.monotonic())
         self._selector.close()
         self._sock.close()
+        self._workers.shutdown()
 
     def _accept(self) -> None:
         try:
@@ -145,11 +148,8 @@ class Listener:
         except OSError:  # not logged, because anybody could fill the log
             self._remove(fd).close()
         else:
-            # A thread is never reused. After a broken pipe, Python leaves that error in the thread's queue in OpenSSL,
-            # which then reports it for any connection that has to wait for data.
-            name = f"connection to {self.name}"
             with suppress(RuntimeError):  # no thread can be started now, so the connection is dropped
-                threading.Thread(target=self._serve, args=(self._remove(fd),), name=name, daemon=True).start()
+                self._workers.submit(self._serve, self._remove(fd))
 
     def _drop_older_than(self, accepted_at: float) -> None:
         while self._handshakes:

@@ -5,7 +5,6 @@ import os
 import random
 import socket
 import ssl
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 
@@ -267,26 +266,24 @@ def test_only_a_distant_connection_asks_for_bbr(is_distant: bool, monkeypatch: p
         assert algorithm == (b"bbr" if is_distant else b"reno")
 
 
-def test_a_caller_that_has_left_early_breaks_no_later_connection() -> None:
-    """OpenSSL keeps a broken pipe's error for the thread that has met it."""
-    threads = list[threading.Thread]()
-
-    def send_until_broken(connection: socket.socket, arguments: dict) -> None:
-        with connection, suppress(OSError):
-            while True:
-                connection.sendall(bytes(4096))
-        threads.append(threading.current_thread())
-
-    def note_and_echo(connection: socket.socket, arguments: dict) -> None:
-        threads.append(threading.current_thread())
-        echo(connection, arguments)
-
+def test_a_broken_pipe_breaks_no_other_connection_of_its_thread() -> None:
     sock = listen("127.0.0.1")
     address = sock.getsockname()
-    with closing(Listener(sock, "a", KEY, services={"send": send_until_broken, "echo": note_and_echo})):
-        with with_tls(address, KEY.client_context()) as early:
-            Greeting("a", "send", encrypts=True).send(early)
-            Greeting.receive(early)
-        eventually(lambda: threads, "the pipe breaks")
-        assert echoes(call(address))
-    assert threads[0] is not threads[1]
+    with closing(Listener(sock, "a", KEY)), ExitStack() as stack:
+        broken, healthy = (stack.enter_context(with_tls(address, KEY.client_context())) for _ in range(2))
+        connections.shut_down(broken)
+        with pytest.raises(ConnectionError):
+            broken.sendall(b"a")
+        healthy.setblocking(False)
+        with pytest.raises(ssl.SSLWantReadError):
+            healthy.recv(1)
+
+
+def test_each_message_of_a_handshake_fits_into_a_small_packet() -> None:
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = KEY.client_context().wrap_bio(to_client, to_server, server_hostname=SERVER_NAME)
+    server = KEY.server_context().wrap_bio(to_server, to_client, server_side=True)
+    for sender, sent in [(client, to_server), (server, to_client), (client, to_server)]:
+        with suppress(ssl.SSLWantReadError):
+            sender.do_handshake()
+        assert 0 < sent.pending <= connections.SMALL_SEGMENT_BYTES
