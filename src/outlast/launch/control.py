@@ -309,4 +309,7 @@ def _explain_no_response(run_dir: Path, lock_holders: Sequence[LockHolder]) -> s
         return f"the {lock_holders[0]} in {run_dir} is not reachable: it is starting, shutting down, or on another host"
     if done := checkpoint_files.done_marker(run_dir):
         return f"no launcher is running in {run_dir}; the run is finished (step {done['step']})"
-    return f"no launcher is running in {run_dir}; `outlast launch --run-dir {run_dir} --groups N` resumes the run"
+    return (
+        f"no launcher is running in {run_dir}: expected the run directory that a live `outlast launch` has printed; "
+        "to resume the run, or to add a machine to a pool, repeat the launch command"
+    )
