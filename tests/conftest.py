@@ -98,6 +98,12 @@ def xdist_is_a_library() -> None:
     sys.modules.setdefault("__channelexec__", pytest.importorskip("xdist.remote"))
 
 
+@pytest.fixture(scope="session", autouse=True)
+def autograd_has_counted_its_devices() -> None:
+    """Make the first backward pass before any `torch.compile`, whose fake GPUs would get threads that forbid forks."""
+    torch.ones(1, requires_grad=True).backward()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def frozen_heap() -> None:
     """Exempt the libraries imported so far from garbage collection, which accelerate runs in every `Trainer.train`."""
