@@ -74,6 +74,14 @@ def test_a_hidden_state_is_carried_between_steps(tmp_path: Path) -> None:
     torch.testing.assert_close(scope["model"].weight, plain["model"].weight)
 
 
+def tokenize(row: dict[str, int]) -> dict[str, list[int]]:
+    return {"ids": [row["number"], 1, 2]}
+
+
+def collate(rows: list[dict[str, list[int]]]) -> dict[str, torch.Tensor]:
+    return dict.fromkeys(("input_ids", "labels"), torch.tensor([row["ids"] for row in rows]))
+
+
 def test_a_stream_trains_on_its_batches_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     datasets, transformers = pytest.importorskip("datasets"), pytest.importorskip("transformers")
     monkeypatch.chdir(tmp_path)
@@ -92,8 +100,8 @@ def test_a_stream_trains_on_its_batches_in_order(tmp_path: Path, monkeypatch: py
             "load_dataset": datasets.load_dataset,
             "DataLoader": torch.utils.data.DataLoader,
             "files": ["a.jsonl", "b.jsonl"],
-            "tokenize": lambda row: {"ids": [row["number"], 1, 2]},
-            "collate": lambda rows: dict.fromkeys(("input_ids", "labels"), torch.tensor([r["ids"] for r in rows])),
+            "tokenize": tokenize,
+            "collate": collate,
             "model": model,
             "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
         }
