@@ -97,6 +97,7 @@ def test_a_leader_whose_link_becomes_slow_hands_over_and_returns(pool: Pool) -> 
     pool.finish(shares=3)
 
 
+@pytest.mark.timing  # a busy machine lowers the measured rate of the link
 def test_a_spare_follows_in_the_background_and_takes_over_with_the_main_values(pool: Pool) -> None:
     pool.network.set_link(1, up_mbit=25, down_mbit=25)
     pool.launch(0, shares=1)

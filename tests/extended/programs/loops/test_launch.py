@@ -360,7 +360,7 @@ def test_finding_loops_can_be_forbidden_or_forced(tmp_path: Path) -> None:
     [
         ("for x in loader:\n    model(x)", "or a loop that updates weights"),
         ("update(torch.randn(4, 4))", "in no `for` or `while` loop"),
-        ("def steps():\n    for x in loader:\n        yield update(x)\n[*steps()]", "yields to code that a resume"),
+        ("def steps():\n    for x in loader:\n        yield update(x)\nnext(steps())", "yields to code that a resume"),
         (CAPTURE + "for x in loader:\n    update(x)\nsys.is_capturing = True\nupdate(x)", "step in a CUDA graph"),
         (
             "import multiprocessing\ndef train():\n    for x in loader:\n        update(x)\n"
