@@ -96,7 +96,7 @@ def test_a_signal_handler_may_interrupt_the_comparison_of_the_variables(tmp_path
     compare, lengths = snapshot._compare, set()
 
     def interrupted(entry, *args):
-        if entry.name.endswith("history") and len(entry.value) not in lengths:
+        if entry.name == "main().history" and len(entry.value) not in lengths:
             lengths.add(len(entry.value))
             signal.raise_signal(signal.SIGURG)
         return compare(entry, *args)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _VARIABLE = "OUTLAST_RANK_LISTINGS"
 """Environment variable with the arguments of `follow_record`, for the interpreters that a rank starts."""
-_HELPERS = ("os.", "glob.", "pathlib.", "fsspec.", "outlast.programs.loops.", "outlast.programs.data.")
+_HELPERS = ("os.", "glob.", "pathlib.", "contextlib.", "fsspec.", "outlast.programs.loops.", "outlast.programs.data.")
 """The modules that list a directory for their callers. outlast's do so if a program's data is a lazy `Path.glob`."""
 _UNORDERED = ("importlib", "importlib_metadata", "pkgutil", "pkg_resources", "shutil")
 """The packages that look for modules, or copy or delete a whole tree."""
