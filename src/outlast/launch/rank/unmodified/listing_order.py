@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Self
 
-from outlast.core.run_dir.own_files import is_own_path
+from outlast.core.run_dir.own_files import is_own_directory, is_own_path
 from outlast.launch.outputs.names import ASIDE_PREFIX
 from outlast.launch.rank.unmodified.listing_record import ListingRecord, SharedListingRecord
 from outlast.utils.files.download_caches import CACHING_PACKAGES, reported_caches
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _VARIABLE = "OUTLAST_RANK_LISTINGS"
 """Environment variable with the arguments of `follow_record`, for the interpreters that a rank starts."""
-_HELPERS = ("os.", "glob.", "pathlib.", "contextlib.", "fsspec.", "outlast.programs.loops.", "outlast.programs.data.")
+_HELPERS = ("os.", "glob.", "pathlib.", "fsspec.", "outlast.programs.loops.", "outlast.programs.data.")
 """The modules that list a directory for their callers. outlast's do so if a program's data is a lazy `Path.glob`."""
 _UNORDERED = ("importlib", "importlib_metadata", "pkgutil", "pkg_resources", "shutil")
 """The packages that look for modules, or copy or delete a whole tree."""
@@ -193,7 +193,8 @@ def _may_hold_data(directory: str, caller: str) -> bool:
         return True
     if "/site-packages/" in directory or "/dist-packages/" in directory or directory.startswith(f"{_STDLIB}/"):
         return False
-    if is_own_path(directory.removesuffix("/"), os.path.realpath(_record.run_dir)):  # as torch loads a checkpoint
+    path, run_dir = directory.removesuffix("/"), os.path.realpath(_record.run_dir)
+    if is_own_path(path, run_dir) or is_own_directory(path, run_dir):  # as torch loads a checkpoint
         return False
     caches = reported_caches() if caller.partition(".")[0] in CACHING_PACKAGES else []
     return not directory.startswith(tuple(f"{os.path.realpath(cache)}/" for cache in caches))

@@ -36,10 +36,11 @@ def _follow_threads(run_threads: int | None, config: Settings) -> bool:
     It has if its host has fewer cores, or if its launcher didn't know of the run, as when the script names the store.
     A number that the user or the script has chosen stays.
     """
+    if not launch_context.plan.may_change_threads or run_threads is None:
+        return False
     cores = len(os.sched_getaffinity(0))
     threads = torch.get_num_threads()
-    is_from_launcher = launch_context.plan.may_change_threads and threads == min(config.training.threads, cores)
-    if not is_from_launcher or run_threads is None or run_threads == threads:
+    if threads == run_threads or threads != min(config.training.threads, cores):
         return False
     torch.set_num_threads(min(run_threads, cores))
     return True

@@ -79,7 +79,7 @@ def test_child_may_warm_up_and_keeps_its_sitecustomize(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("is_users = True")
     call = """subprocess.check_call(child("optimizer.step(); sys.modules['sitecustomize'].is_users")); loop()"""
     code, out = launch(tmp_path, call, PYTHONPATH=str(tmp_path))
-    assert code == EXIT_OK and "Unless this is a warm-up" in out, out
+    assert code == EXIT_OK and "warning" not in out, out
 
 
 def test_learning_rate_finder_is_not_reported(tmp_path: Path) -> None:

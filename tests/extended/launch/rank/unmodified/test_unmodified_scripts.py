@@ -215,7 +215,7 @@ def test_sets_have_the_same_order_in_a_resume_a_replay_and_a_branch(
         "launch --run-dir=run",
         "replay run --step=5",
         "branch run new --step=5",
-        "launch train.py --groups=1 --run-dir=new",
+        "launch train.py --groups=1 --run-dir=new -- --stop",
     ):
         done = outlast(*command.split(), cwd=tmp_path)
         assert done.returncode == EXIT_OK, done.stdout + done.stderr
