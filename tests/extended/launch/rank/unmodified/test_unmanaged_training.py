@@ -48,9 +48,9 @@ if __name__ == "__main__":
 """
 
 
-def launch(directory: Path, call: str, **env: str) -> tuple[int, str]:
+def launch(directory: Path, call: str, groups: int = 1, **env: str) -> tuple[int, str]:
     (directory / "train.py").write_text(FUNCTIONS)
-    words = "launch", "train.py", "--groups=1", "--run-dir=run", "--page=off", "--", call
+    words = "launch", "train.py", f"--groups={groups}", "--run-dir=run", "--page=off", "--", call
     done = outlast(*words, cwd=directory, FORKED_EXECS_CHILDREN="1", **env)
     return done.returncode, done.stdout + done.stderr
 
@@ -78,8 +78,8 @@ def test_program_is_rejected_with_a_remedy(tmp_path: Path, call: str, message: s
 def test_child_may_warm_up_and_keeps_its_sitecustomize(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("is_users = True")
     call = """subprocess.check_call(child("optimizer.step(); sys.modules['sitecustomize'].is_users")); loop()"""
-    code, out = launch(tmp_path, call, PYTHONPATH=str(tmp_path))
-    assert code == EXIT_OK and "warning" not in out, out
+    code, out = launch(tmp_path, call, groups=2, PYTHONPATH=str(tmp_path))
+    assert code == EXIT_OK and "Unless this is a warm-up" in out, out
 
 
 def test_learning_rate_finder_is_not_reported(tmp_path: Path) -> None:
