@@ -1,10 +1,9 @@
 """Makes a finished run longer.
 
 Only the script knows whether its new arguments ask for more steps. So the last checkpoint also has the place at which
-the script first decided to stop after its last update: an `if` statement that ends a loop (`exit_tests.py`), the
-condition of a `while` loop, or else the end of the outermost loop. What the script has done since, such as the end of
-an incomplete epoch, would have come later in a longer run, so the values, the RNGs and the schedulers at that place are
-recorded too.
+the script first decided to stop after its last update: an `if` statement that ends a loop (`exit_tests.py`), or else
+the end of the outermost loop. What the script has done since, such as the end of an incomplete epoch, would have come
+later in a longer run, so the values, the RNGs and the schedulers at that place are recorded too.
 
 A launch with a change returns there, and lets the script decide again. The run stays finished until the script makes
 another update. If it leaves its loops without one, it gets the final state back. A trainer keeps its decision in a
@@ -123,9 +122,9 @@ class Extension:
         """Whether the script has left earlier epochs early too, so that this has nothing to do with its length."""
         self.muted_output = MutedOutput()
 
-    def on_exit(self, is_early: bool) -> None:
+    def on_exit(self, is_inner: bool) -> None:
         """Note that the script takes an exit again. The rest of the outermost pass has run before, so it is muted."""
-        self._has_left_again |= is_early
+        self._has_left_again |= is_inner
         if not self._repeats_end:
             self._repeats_end = True
             self.muted_output.begin()

@@ -254,7 +254,7 @@ class TrainingLoop(PlainLoop):
         self.site = site
         self._training = training
         self._cursor = training.cursor
-        self._is_open = self._has_condition = False
+        self._is_open = False
         self._items: Iterator[Any] | None = None
         callers = [loop._items for loop in runtime.open_loops if isinstance(loop._items, CallerItems)]
         self._caller = callers[-1] if callers else None
@@ -342,7 +342,6 @@ class TrainingLoop(PlainLoop):
         return item
 
     def is_repeating_pass(self) -> bool:
-        self._has_condition = True
         if self._is_open and self._items is None:
             self.iterate(itertools.repeat(None))
         next(self)
@@ -372,8 +371,7 @@ class TrainingLoop(PlainLoop):
     @_interrupting
     def exhaust(self) -> None:
         super().exhaust()
-        if self._has_condition and self._training.may_be_cut_short():
-            self._note_exit(test=None)
+        self._training.on_inner_loop_end()
 
     @_interrupting
     def _request(self) -> None:

@@ -101,8 +101,7 @@ def rewrite(
             number = numbers[node]
             # This comes first, because the code around an inner loop has `if` statements that aren't the script's.
             tests = ExitTests(partial(_parse_expression, node, number), _describe_condition, may_extend)
-            has_condition = isinstance(node, ast.While) and not isinstance(node.test, ast.Constant)
-            has_exit_test = bool(tests.rewrite(node.body)) or has_condition
+            has_exit_test = bool(tests.rewrite(node.body))
             self.generic_visit(node)
             return _wrap(node, number, number in outermost, has_exit_test)
 

@@ -34,9 +34,9 @@ class TrainerAdapter:
             return self._plan()
         return None
 
-    def may_be_cut_short(self, depth: int) -> bool:
-        """Return whether the run's length may be the reason why the condition of an inner `while` loop is false."""
-        return True
+    def has_unfinished_epoch(self) -> bool:
+        """Return whether the `while` loop over the batches, whose test has just failed, has left some unread."""
+        return False
 
     def has_flagged_limit(self) -> bool:
         """Return whether the trainer has reached its last step, and notes that in the flag that stops it."""
@@ -63,9 +63,6 @@ class _Transformers(TrainerAdapter):
     @property
     def model(self) -> object:
         return self._trainer.model
-
-    def may_be_cut_short(self, depth: int) -> bool:
-        return False  # it has only `for` loops, so this one is the user's, inside one batch
 
     def has_flagged_limit(self) -> bool:
         return self._trainer.state.global_step >= self._trainer.state.max_steps
@@ -102,9 +99,8 @@ class _Lightning(TrainerAdapter):
     def model(self) -> object:
         return self._trainer.lightning_module
 
-    def may_be_cut_short(self, depth: int) -> bool:
-        is_epoch = depth == 1  # a deeper loop is the user's, inside one batch
-        return is_epoch and not self._epoch_loop._num_ready_batches_reached()
+    def has_unfinished_epoch(self) -> bool:
+        return not self._epoch_loop._num_ready_batches_reached()
 
     def withdraw_stop(self) -> None:
         self._trainer.should_stop = False

@@ -76,7 +76,7 @@ class ScriptTraining:
     Attributes:
         cursor: The positions of the loops, once `start` has returned.
         ending: How the outermost loop was left, in this process or in an earlier one, or "".
-        has_inner_exit_test: Whether an inner loop is known to have a condition, or an `if` statement that ends it.
+        has_inner_exit_test: Whether an inner loop is known to have an `if` statement that ends it.
         headers: By depth, the iterators of the open loops' headers.
         last_exit: Has the place from which a longer run would continue.
         returned: Holds the "value" that a `return` in that loop has given, or its "exception", and the items that it
@@ -443,9 +443,11 @@ class ScriptTraining:
 
     # Exits -----------------------------------------------------------------------------------------
 
-    def may_be_cut_short(self) -> bool:
-        """Return whether a longer run might continue the inner `while` loop whose condition has just been false."""
-        return self._state.trainer.may_be_cut_short(depth=len(self.cursor.positions) - 1)
+    def on_inner_loop_end(self) -> None:
+        """Handle an inner loop that has run out. If a trainer's limit has cut it short, a longer run continues it."""
+        is_epoch = len(self.cursor.positions) == 2  # a deeper loop is the user's, inside one batch
+        if is_epoch and self._state.trainer.has_unfinished_epoch():
+            self.on_exit(test=None)
 
     def on_exit(self, test: str | None) -> None:
         """Record the place at which the script leaves a loop, in case it makes no further update.
@@ -457,7 +459,7 @@ class ScriptTraining:
         if cursor.is_returning or self.steps_after_stop:
             return
         if self._extension and not self._observer.has_updated:
-            self._extension.on_exit(is_early=test is not None and len(cursor.positions) > 1)
+            self._extension.on_exit(is_inner=len(cursor.positions) > 1)
         elif cursor.is_resumable:
             with self._moments.timed():
                 self.last_exit.check_weights()

@@ -206,21 +206,6 @@ def train():
                     history.append(-1)
 history.append(train())
 """,
-    "limit in the epoch's condition": f"""
-while step < LENGTH:
-    model.train()
-    batches = [*loader]
-    while batches and step < LENGTH:
-        update(batches.pop())
-{END_OF_EPOCH}""",
-    "whole epochs with a condition": f"""
-for epoch in range(LENGTH // 24 + LENGTH // 40):
-    model.train()
-    i = 0
-    while i < 20:
-        update(torch.randn(4, 4))
-        i += 1
-{END_OF_EPOCH}""",
     "break in each epoch": f"""
 for epoch in range(LENGTH // 6):
     model.train()
