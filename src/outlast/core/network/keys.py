@@ -93,8 +93,8 @@ class JobKey:
         context.sslsocket_class = TLSSocket
         standard.__base__.minimum_version.__set__(context, ssl.TLSVersion.TLSv1_3)
         standard.__base__.verify_mode.__set__(context, ssl.CERT_REQUIRED)
-        # Since OpenSSL 3.5, the default key exchange needs full packets. On a path that drops those, a caller would
-        # never get as far as the check from which it learns to use small ones.
+        # OpenSSL 3.5's default key exchange is post-quantum, and needs full packets. On a path that drops those, a
+        # caller would never get as far as the check from which it learns to use small ones.
         context.set_ecdh_curve("prime256v1")
         context.load_verify_locations(cadata=self.authority_pem.decode())
         with _as_path(self.certificate_pem) as certificate, _as_path(self.private_key_pem) as private_key:

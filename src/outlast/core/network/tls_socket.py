@@ -32,3 +32,4 @@ class TLSSocket(ssl.SSLSocket):
     read = _clearing_errors(ssl.SSLSocket.read)
     send = _clearing_errors(ssl.SSLSocket.send)
     unwrap = _clearing_errors(ssl.SSLSocket.unwrap)
+    write = _clearing_errors(ssl.SSLSocket.write)

@@ -266,14 +266,15 @@ def test_only_a_distant_connection_asks_for_bbr(is_distant: bool, monkeypatch: p
         assert algorithm == (b"bbr" if is_distant else b"reno")
 
 
-def test_a_broken_pipe_breaks_no_other_connection_of_its_thread() -> None:
+@pytest.mark.parametrize(("method", "arguments"), [("sendall", [b"a"]), ("write", [b"a"]), ("unwrap", [])])
+def test_a_broken_pipe_breaks_no_other_connection_of_its_thread(method: str, arguments: list[bytes]) -> None:
     sock = listen("127.0.0.1")
     address = sock.getsockname()
     with closing(Listener(sock, "a", KEY)), ExitStack() as stack:
         broken, healthy = (stack.enter_context(with_tls(address, KEY.client_context())) for _ in range(2))
         connections.shut_down(broken)
         with pytest.raises(ConnectionError):
-            broken.sendall(b"a")
+            getattr(broken, method)(*arguments)
         healthy.setblocking(False)
         with pytest.raises(ssl.SSLWantReadError):
             healthy.recv(1)
