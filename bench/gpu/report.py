@@ -16,7 +16,7 @@ import outlast
 from bench.gpu.harness import Harness
 from outlast.core.gradients.numerics.host_description import describe_gpu, describe_processor
 
-LIBRARIES = ("torch", "triton", "bitsandbytes", "flash_attn", "liger_kernel", "transformers", "peft", "trl")
+LIBRARIES = ("triton", "bitsandbytes", "flash_attn", "liger_kernel", "transformers", "peft", "trl")
 MEASURING_PARTS = ("memory", "overhead", "lengths", "speed", "exchange")
 """The parts whose details the report has even if they pass."""
 _SECRET_NAME = re.compile("TOKEN|KEY|SECRET|PASS|CREDENTIAL|AUTH", re.IGNORECASE)
@@ -46,6 +46,7 @@ def redact(text: str, names: Iterable[str], environment: Mapping[str, str]) -> s
 def describe_host(has_gpu: bool) -> list[str]:
     """Return the lines about versions and hardware."""
     versions = [f"outlast {outlast.__version__}", f"Python {platform.python_version()}"]
+    versions.append(f"torch {torch.__version__}")  # unlike the package's metadata, this names the build
     versions += [f"{name} {each.version}" for name in LIBRARIES for each in [*metadata.distributions(name=name)][:1]]
     cpu = describe_processor(torch.device("cpu")).rpartition(" with ")[0]
     lines = [", ".join(versions), f"CPU: {cpu}, {os.cpu_count()} cores, {platform.machine()}"]

@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 import textwrap
+import urllib.request
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -34,6 +35,8 @@ def after_step(step: int) -> None:
         return
     for marker in Path(os.environ.get("FAULTS", "no-faults")).glob(f"{step}-*"):
         marker.unlink()
+        if "wandb" in FEATURES:  # it sends every 15 seconds, and a kill loses what it hasn't sent
+            urllib.request.urlopen(f"{os.environ['WANDB_BASE_URL']}/await-history", timeout=90).close()
         os.kill(os.getpid(), signal.Signals[marker.name.partition("-")[2]])
 
 

@@ -36,6 +36,7 @@ class WandbService(ThreadingHTTPServer):
         is_down: Whether every request fails. A client sets it with `GET /begin-outage` and `GET /end-outage`.
         run_ids: The ids of the runs that clients have opened.
         lines: The history, by the position at which a client has written each line.
+        has_history: Set once there is a line. A client waits for that with `GET /await-history`.
         summary: The last summary.
         config: The last config.
         exit_codes: One for each time that a client has marked the run as finished.
@@ -45,6 +46,7 @@ class WandbService(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.is_down, self.run_ids, self.exit_codes = False, set[str](), list[int]()
         self.lines, self.summary, self.config = dict[int, str](), "{}", "{}"
+        self.has_history = threading.Event()
 
     def env(self, directory: Path) -> dict[str, str]:
         """Return the variables with which a client contacts only this service, retries soon, and sends often."""
@@ -66,6 +68,7 @@ class WandbService(ThreadingHTTPServer):
         files = request.get("files") or {}
         if chunk := files.get("wandb-history.jsonl"):
             self.lines.update(enumerate(chunk["content"], chunk["offset"]))
+            self.has_history.set()
         if chunk := files.get("wandb-summary.json"):
             self.summary = chunk["content"][-1]
         if request.get("complete"):
@@ -95,6 +98,8 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         service: Any = self.server
         service.is_down = {"/begin-outage": True, "/end-outage": False}.get(self.path, service.is_down)
+        if self.path == "/await-history":
+            service.has_history.wait(timeout=60)
         self.send_response(204)
         self.end_headers()
 

@@ -1,7 +1,6 @@
 """Smoke test of `scripts/gpu`, which checks on a GPU what these tests can't."""
 
 import json
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -24,5 +23,5 @@ def test_without_a_gpu_the_script_runs_its_cpu_checks(parts: str, count: int, tm
     claims = json.loads((tmp_path / "out" / "claims.json").read_text())["claims"]
     assert len(claims) == count and all(claim["holds"] for claim in claims)
     report = (tmp_path / "out" / "report.txt").read_text()
-    assert shell.output().endswith(report) and f"torch {version('torch')}" in report and str(tmp_path) not in report
+    assert shell.output().endswith(report) and f"torch {torch.__version__}" in report and str(tmp_path) not in report
     assert parts or "skipped qlora: needs" in report

@@ -16,10 +16,11 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Self
 
-from outlast.core.run_dir.own_files import is_own_directory, is_own_path
+from outlast.core.run_dir.own_files import is_own_path
 from outlast.launch.outputs.names import ASIDE_PREFIX
 from outlast.launch.rank.unmodified.listing_record import ListingRecord, SharedListingRecord
 from outlast.utils.files.download_caches import CACHING_PACKAGES, reported_caches
+from outlast.utils.files.own_writes import is_own_write
 from outlast.utils.files.writer_hooks import flush_hooks
 from outlast.utils.user_sources import is_user_module
 
@@ -187,14 +188,15 @@ def _in_order(path: Any, caller: str, names: list[Any], entries: list[Any]) -> l
 
 def _may_hold_data(directory: str, caller: str) -> bool:
     """Return False for the system's directories, and for a library's look at code, a checkpoint or its cache."""
+    if is_own_write():  # the caller is unknown if one of the `_HELPERS` lists a directory for outlast itself
+        return False
     if directory.startswith(("/proc/", "/sys/", "/dev/")) and not directory.startswith("/dev/shm/"):
         return False
     if is_user_module(caller):  # it may read a dataset from a cache or a package
         return True
     if "/site-packages/" in directory or "/dist-packages/" in directory or directory.startswith(f"{_STDLIB}/"):
         return False
-    path, run_dir = directory.removesuffix("/"), os.path.realpath(_record.run_dir)
-    if is_own_path(path, run_dir) or is_own_directory(path, run_dir):  # as torch loads a checkpoint
+    if is_own_path(directory.removesuffix("/"), os.path.realpath(_record.run_dir)):  # as torch loads a checkpoint
         return False
     caches = reported_caches() if caller.partition(".")[0] in CACHING_PACKAGES else []
     return not directory.startswith(tuple(f"{os.path.realpath(cache)}/" for cache in caches))

@@ -43,75 +43,36 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     Returns:
         The object to notify when the program has ended.
     """
-    config = plan.config
-    options = plan.options
-    program = plan.program
-    assert program
     launch_context.script_end = after_training = AfterTraining(plan.launched_at or time.time())
     if launch_context.is_launched:
         launch_context.start_again = lambda: request_start({})
-    is_first_rank = RankEnv.from_env().rank == 0
-    is_replicated = config.fault_tolerance.enable
-    if options.default_seed is not None:
-        use_default_seed(options.default_seed, announces=is_first_rank)
-        RandomSeeds(options.default_seed, announces=is_first_rank).install()
-    if plan.loops and plan.loops.hides_rank:
-        hide_torchrun_variables()
-    has_real_ranks = bool(plan.loops and plan.loops.nests)
-    if (options.data_parallel or 1) > 1 and not (config.fault_tolerance.semi_sync_method or has_real_ranks):
-        watch_collectives()
-    when_imported("torchft.manager", reject_managers)
-    order_event_files()
-    order_listings(launch_context)
-    if is_replicated and config.job.run_dir:
-        DataPreparation(Path(config.job.run_dir).absolute()).install()
-    arguments = options.survive_arguments()
+    _prepare_process(plan)
+    arguments = plan.options.survive_arguments()
     if arguments is None:
         return after_training
-    output_dirs = OutputDirs(Path(config.job.run_dir).absolute()) if is_replicated and config.job.run_dir else None
-    records = Path(config.job.run_dir, RECORDS).absolute() if output_dirs else None
-    if is_replicated:
-        when_imported("wandb", partial(share_runs, records, config.checkpoint.store, os.environ.get("WANDB_RUN_ID")))
-        when_imported("transformers.integrations.integration_utils", defer_during_outages)
-    if records:
-        share_default_dirs(partial(first_name, records, config.checkpoint.store))
-        when_imported("transformers.trainer_callback", partial(initialize_once, records))
 
-    # The notices name options that the drop-in's command line doesn't have.
-    announces = is_first_rank and not (is_torchtitan_train(program) and UNDER_TORCHRUN in os.environ)
-
-    def before_training(trainer: Any) -> None:
-        if output_dirs:
-            output_dirs.share(trainer)
-        elif is_replicated and announces:
-            logger.info(
-                "outlast: without --job.run_dir, the run is kept in the trainer's output directory, whose name must "
-                "not change between starts"
-            )
-        after_training.is_exclusive = is_replicated
-
-    def before_any_training(own_dir: Path, is_custom_loop: bool) -> None:
-        # With peers, each group may have a directory of its own on purpose.
-        if output_dirs and is_custom_loop and launch_context.is_only_group:
-            output_dirs.share_created()
-
+    config = plan.config
+    run_dir = Path(config.job.run_dir).absolute()
+    output_dirs = None
+    if config.fault_tolerance.enable:
+        output_dirs = OutputDirs(run_dir) if config.job.run_dir else None
+        _continue_trackers(run_dir / RECORDS if output_dirs else None, config.checkpoint.store)
     if output_dirs and plan.files:
         packages = {site.module.partition(".")[0] for nest in (plan.loops or LoopPlan()).nests for site in nest}
-        TemporaryNames(Path(config.job.run_dir).absolute(), packages).install()
+        TemporaryNames(run_dir, packages).install()
     if launch_context.is_launched:
-        launch_context.place_training = before_any_training
-    run_dir = Path(config.job.run_dir).absolute()
-    own_loops = OwnLoops(plan.loops or LoopPlan(), run_dir, is_forced=bool(options.find_loops))
-    if plan.loops and output_dirs:  # first, so that its hook precedes that of `supervise_training`
-        own_loops.install(before_training=output_dirs.share_created)
-        launch_context.link_output_dir = output_dirs.link_to_first
-        launch_context.link_output_file = link_to_first_file
-        launch_context.created_files = owned_paths
+        launch_context.place_training = partial(_before_any_training, output_dirs)
+
+    own_loops = OwnLoops(plan.loops or LoopPlan(), run_dir, is_forced=bool(plan.options.find_loops))
     lone = None
-    if plan.loops and output_dirs and (options.find_loops or plan.loops.includes_trainers):
-        lone = LoneTrainers(output_dirs.share, own_loops.report_evaluation, own_loops.is_in_probe)
-    elif plan.loops and output_dirs:
-        launch_context.on_undividable = own_loops.on_undividable
+    if plan.loops and output_dirs:  # first, so that its hook precedes that of `supervise_training`
+        _install_own_loops(own_loops, output_dirs)
+        if plan.options.find_loops or plan.loops.includes_trainers:
+            lone = LoneTrainers(output_dirs.share, own_loops.report_evaluation, own_loops.is_in_probe)
+        else:
+            launch_context.on_undividable = own_loops.on_undividable
+    announces = _announces(plan)
+    before_training = partial(_before_trainer, plan, output_dirs, after_training, announces)
     TrainerHooks(config, arguments, announces, before_training, own_loops.on_other_training, lone).install()
     if launch_context.config.fault_tolerance.enable:  # not in a replay
         supervise_training(
@@ -128,3 +89,65 @@ def prepare_own_resume(plan: RankPlan) -> None:
     if rank_env.size == 1 and not plan.origins.get("ranks_per_group", Origin.DEFAULT).is_explicit:
         hide_torchrun_variables()
     launch_context.before_run = partial(reject, "the script calls outlast, which resumes it: omit --own-resume")
+
+
+def _prepare_process(plan: RankPlan) -> None:
+    """Install the seeds and the hooks that don't depend on how the program trains."""
+    config = plan.config
+    options = plan.options
+    if options.default_seed is not None:
+        is_first_rank = RankEnv.from_env().rank == 0
+        use_default_seed(options.default_seed, announces=is_first_rank)
+        RandomSeeds(options.default_seed, announces=is_first_rank).install()
+    if plan.loops and plan.loops.hides_rank:
+        hide_torchrun_variables()
+    has_real_ranks = bool(plan.loops and plan.loops.nests)
+    if (options.data_parallel or 1) > 1 and not (config.fault_tolerance.semi_sync_method or has_real_ranks):
+        watch_collectives()
+    when_imported("torchft.manager", reject_managers)
+    order_event_files()
+    order_listings(launch_context)
+    if config.fault_tolerance.enable and config.job.run_dir:
+        DataPreparation(Path(config.job.run_dir).absolute()).install()
+
+
+def _continue_trackers(records: Path | None, store: str) -> None:
+    """Make the program's trackers continue their runs after a restart."""
+    when_imported("wandb", partial(share_runs, records, store, os.environ.get("WANDB_RUN_ID")))
+    when_imported("transformers.integrations.integration_utils", defer_during_outages)
+    if records:
+        share_default_dirs(partial(first_name, records, store))
+        when_imported("transformers.trainer_callback", partial(initialize_once, records))
+
+
+def _install_own_loops(own_loops: OwnLoops, output_dirs: OutputDirs) -> None:
+    own_loops.install(before_training=output_dirs.share_created)
+    launch_context.link_output_dir = output_dirs.link_to_first
+    launch_context.link_output_file = link_to_first_file
+    launch_context.created_files = owned_paths
+
+
+def _announces(plan: RankPlan) -> bool:
+    """Return whether this rank prints the notices. They name options that the drop-in's command line doesn't have."""
+    assert plan.program
+    return RankEnv.from_env().rank == 0 and not (is_torchtitan_train(plan.program) and UNDER_TORCHRUN in os.environ)
+
+
+def _before_trainer(
+    plan: RankPlan, output_dirs: OutputDirs | None, after_training: AfterTraining, announces: bool, trainer: Any
+) -> None:
+    is_replicated = plan.config.fault_tolerance.enable
+    if output_dirs:
+        output_dirs.share(trainer)
+    elif is_replicated and announces:
+        logger.info(
+            "outlast: without --job.run_dir, the run is kept in the trainer's output directory, whose name must "
+            "not change between starts"
+        )
+    after_training.is_exclusive = is_replicated
+
+
+def _before_any_training(output_dirs: OutputDirs | None, own_dir: Path, is_custom_loop: bool) -> None:
+    # With peers, each group may have a directory of its own on purpose.
+    if output_dirs and is_custom_loop and launch_context.is_only_group:
+        output_dirs.share_created()

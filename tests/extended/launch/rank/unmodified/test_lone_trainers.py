@@ -136,9 +136,7 @@ def test_weights_and_biases_shows_one_run(tmp_path: Path) -> None:
     with wandb_service() as service:
         result = train_through_faults(tmp_path, ["transformers", "wandb"], **service.env(tmp_path))
     losses = [row["loss"] for row in result["logs"] if "loss" in row]
-    assert len(service.run_ids) == 1
-    # wandb sends its rows every 15 s, so the kill may come before it has sent the first.
-    assert [*dict.fromkeys(service.history("train/loss"))] in (losses, losses[1:])
+    assert len(service.run_ids) == 1 and [*dict.fromkeys(service.history("train/loss"))] == losses
 
 
 BATCH_SIZE_SEARCH = """
