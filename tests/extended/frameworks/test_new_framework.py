@@ -19,7 +19,8 @@ if trainer.is_main:
 
 def test_it_survives_a_kill(tmp_path: Path) -> None:
     (tmp_path / "toy.py").write_text(FRAMEWORK + SCRIPT)
-    line = 'outlast launch toy.py --run-dir run --groups 2 --chaos "kill all at step 4" --checkpoint.interval 2'
+    line = "outlast launch toy.py --run-dir run --groups 2 --training.accumulation=exact --checkpoint.interval 2"
+    line += ' --chaos "kill all at step 4"'
     launch = Shell(tmp_path / "out.txt", line, tmp_path, hold_env(Hold(0, groups=2), Hold(6, deaths=2)))
     assert launch.end() == 0, launch.output()
     assert "warning" not in launch.output()
