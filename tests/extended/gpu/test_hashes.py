@@ -43,4 +43,6 @@ def test_a_released_run_is_verified_with_its_own_hashes(gpu: Runner, tmp_path: P
     if torch.tensor([18.75]).sqrt() != torch.tensor([math.sqrt(18.75)]):  # a row's norm in step 2
         pytest.skip("the recorded gradient norm can't be replayed, because this CPU rounds that root differently")
     replay = gpu.outlast("replay", "run", "--verify", "--steps=1:4", SCRIPT, cwd=tmp_path)
-    assert replay.code == EXIT_OK and "4 state digests" in replay.output, replay.output
+    # The release's two digests are of a version that is no longer computed, so only its losses and norms are compared.
+    assert "steps 1 to 4 is bitwise identical" in replay.output, replay.output
+    assert replay.code == EXIT_OK and "2 state digests" in replay.output, replay.output

@@ -146,6 +146,7 @@ def test_missing_and_changed_data_get_one_line_and_moved_data_can_be_named(tmp_p
 
 
 def test_a_run_of_release_7bea017_replays(tmp_path):
+    pytest.importorskip("torchft")  # that release needs it for several groups
     archive = subprocess.run(
         ["git", "archive", "7bea017", "src", "configs", "docs", "examples"], cwd=ROOT, capture_output=True
     )

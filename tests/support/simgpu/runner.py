@@ -93,7 +93,8 @@ class Runner:
 
     def __init__(self, monitor: Monitor) -> None:
         self._monitor = monitor
-        self._server: Server | None = None
+        self._servers = dict[bool, Server]()
+        """The servers, by whether they import test modules. A launched script would seem to import what those do."""
 
     def call(self, function: Callable[..., Any], *args: Any, **options: Any) -> Result:
         """Call a module-level function, whose arguments can be pickled and whose result can be stored as JSON.
@@ -125,9 +126,9 @@ class Runner:
         return self._monitor.take_hazards()
 
     def close(self) -> None:
-        """Stop the server."""
-        if self._server:
-            self._server.close()
+        """Stop the servers."""
+        for server in self._servers.values():
+            server.close()
 
     def _run(
         self,
@@ -140,15 +141,16 @@ class Runner:
         preload: Sequence[str] = (),
         timeout_s: float = TIMEOUT_S,
     ) -> Result:
-        if not (self._server and self._server.is_running()):
-            self._server = Server(os.environ | self.environment())
+        server = self._servers.get(bool(module))
+        if not (server and server.is_running()):
+            server = self._servers[bool(module)] = Server(os.environ | self.environment())
         variables = os.environ | self.environment(gpus) | dict(env or {})
         variables["PYTHONPATH"] += os.pathsep.join(map(str, ["", ROOT]))  # the program may import what a test can
         cwd.mkdir(parents=True, exist_ok=True)
         kernels_before = self._monitor.backward_kernels()
         with tempfile.NamedTemporaryFile() as out:
             job = {"words": [*map(str, words)], "out": out.name, "cwd": str(cwd.absolute()), "env": variables}
-            code = self._server.run(job | {"preload": [*preload], "module": module, "timeout_s": timeout_s})
+            code = server.run(job | {"preload": [*preload], "module": module, "timeout_s": timeout_s})
             output = out.read().decode(errors="replace")
         assert code is not None, f"no exit within {timeout_s:g} s:\n{output[-6000:]}"
         return Result(code, output, self._monitor.backward_kernels() - kernels_before)
