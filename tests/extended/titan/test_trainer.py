@@ -131,9 +131,9 @@ def test_leaders_share_one_wandb_run_and_each_group_has_its_profiles(
         (tmp_path / f"store/tracker_ids/wandb-titan-{rank}").write_text("earlier")
     store = f"--checkpoint.store={tmp_path}/store"
     launch(titan(version), tmp_path, "llama-trackers", "run", "kill g0 at step 2", store, WANDB_MODE="offline")
-    parts = [*tmp_path.glob("run/tb/*/wandb/offline-run-*")]
-    assert len(parts) > 1 and len({part.name.split("-", 3)[3] for part in parts}) == 1, parts
-    assert parts[0].name.endswith("-earlier")
+    (directory,) = tmp_path.glob("run/tb/*/wandb/offline-run-*")
+    assert directory.name.endswith("-earlier")
+    assert len([*directory.glob("run-earlier.*.wandb")]) > 1, "a file of each leader"
     assert {path.parts[-3] for path in tmp_path.glob("run/**/rank0_trace*")} == {"replica_0", "replica_1"}
 
 

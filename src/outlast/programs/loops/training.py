@@ -58,7 +58,7 @@ from outlast.programs.migrations.own_resume import renumbered
 from outlast.programs.state.optimizer_state import optimizers_in
 from outlast.programs.state.structure_changes import StructureChanges
 from outlast.programs.state.tracking.side_effects import SideEffects
-from outlast.programs.state.tracking.trainer_objects import describe_trainer_objects
+from outlast.programs.state.tracking.trainer_objects import describe_trainer_objects, track_accelerators
 from outlast.utils.patching import assigned
 
 
@@ -141,6 +141,7 @@ class ScriptTraining:
         # A library's loader of this kind has the same state as one of the script's, such as the number of its epoch.
         program.scope.inspected = {*map(id, reusable_iterators())}
         describe_trainer_objects(program.scope)
+        track_accelerators(program.scope)
         program.untracked = options.get("untracked", ())
         program.roots["returned"] = self.returned
         program.roots["iterators"] = self._iterators.recipes

@@ -47,6 +47,28 @@ def update(x):
     accelerator.backward(model(x).square().mean())
     optimizer.step(), scheduler.step(), optimizer.zero_grad()
 """
+ACCELERATOR_STATE = """
+from accelerate import Accelerator
+from accelerate.utils import ProjectConfiguration
+project = ProjectConfiguration("out", automatic_checkpoint_naming=True)
+accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2, project_config=project)
+critic = network()
+critic_optimizer = torch.optim.AdamW(critic.parameters(), 0.01)
+pairs = [accelerator.prepare(model, optimizer), accelerator.prepare(critic, critic_optimizer)]
+for epoch in range(4):
+    if epoch == 1:
+        accelerator.gradient_accumulation_steps = 3
+    prepared = accelerator.prepare(DataLoader(Noisy(40), 4, shuffle=True))
+    for i, x in enumerate(prepared):
+        for net, net_optimizer in pairs:  # so the Accelerator's count is no multiple of 3 after an update
+            with accelerator.accumulate(net):
+                accelerator.backward(net(x).square().mean())
+                net_optimizer.step()
+                net_optimizer.zero_grad()
+        fault((epoch, i) == (2, 9))
+    accelerator.save_state()
+finish(model, critic, sorted(os.listdir("out/checkpoints")))
+"""
 LONG_STEPS = """
 from outlast.programs.loops import moments
 sys.now = 0.0
@@ -123,6 +145,13 @@ def test_ranks_and_libraries_have_their_plain_bits(
     assert code == EXIT_OK and "verified the resume" in out and "warning:" not in out, out
     torchrun = ("-m", "torch.distributed.run", f"--nproc-per-node={ranks}", f"--master-port={free_port()}")
     assert result(tmp_path) == plain_result(tmp_path, *(torchrun if ranks > 1 else ()))
+
+
+def test_an_accelerator_continues_its_accumulation_and_the_numbers_of_its_checkpoints(tmp_path: Path) -> None:
+    write(tmp_path, ACCELERATOR_STATE)
+    code, out = launch(tmp_path)
+    assert code == EXIT_OK and "verified the resume" in out and "warning:" not in out, out
+    assert result(tmp_path) == plain_result(tmp_path)
 
 
 def test_ranks_stop_after_a_long_step_although_only_one_has_moments(tmp_path: Path) -> None:

@@ -106,6 +106,7 @@ class Scope:
         skipped: The objects whose state is saved elsewhere, or must not be, by id.
         registered: The ids of the modules and optimizers whose tensors are saved elsewhere.
         inspected: The ids of libraries' objects that are inspected whatever they hold.
+        inspected_types: Classes whose instances all are.
         opaque_types: Classes whose instances aren't inspected.
         filters: Class -> a function of an instance and an attribute's name that returns whether to inspect it.
         blanks: Likewise, whether an attribute counts as None, because each process assigns it before it reads it.
@@ -124,6 +125,7 @@ class Scope:
     skipped: Mapping[int, Any] = dataclasses.field(default_factory=dict)
     registered: Collection[int] = ()
     inspected: Collection[int] = ()
+    inspected_types: tuple[type, ...] = ()
     opaque_types: tuple[type, ...] = ()
     filters: Mapping[Any, Callable[[Any, str], bool]] = dataclasses.field(default_factory=dict)
     blanks: Mapping[Any, Callable[[Any, str], bool]] = dataclasses.field(default_factory=dict)
@@ -173,8 +175,10 @@ class Scope:
 
     def is_in_library(self, value: Any) -> bool:
         """Return whether a value is an installed package's object, other than a layer, a dataset or a collection."""
-        is_known = kind_of_class(cls := type(value)) or issubclass(cls, _CODE) or id(value) in self.inspected
-        return not (is_known or self.is_users(cls.__module__))
+        cls = type(value)
+        is_known = kind_of_class(cls) or issubclass(cls, _CODE)
+        is_inspected = id(value) in self.inspected or issubclass(cls, self.inspected_types)
+        return not (is_known or is_inspected or self.is_users(cls.__module__))
 
     def kind_in_library(self, value: Any) -> Kind:
         """Inspect whatever is written in Python, except for progress bars, clients, queues and context managers."""

@@ -1,12 +1,13 @@
-"""What the objects of transformers and Lightning are, for a trainer whose own loops are resumed.
+"""What the objects of transformers, Lightning and Accelerate are, for a script whose own loops are resumed.
 
-Such a library counts as part of the script, so its state is found like any other. This only names what isn't state.
+A trainer's library counts as part of the script, so its state is found like any other, and this only names what isn't
+state. Accelerate's objects mostly describe the process, so this names what is.
 """
 
 import functools
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from outlast.programs.state.tracking.objects import MISSING, Scope
@@ -22,6 +23,12 @@ _OF_PROCESS = (
     "LIGHTNING.trainer.connectors.signal_connector:_SignalConnector",
 )
 """The classes whose instances show, measure or stop one process."""
+_ACCELERATE_STATE = {
+    "accelerate.accelerator:Accelerator": ("step", "flag_tensor", "gradient_state", "project_configuration"),
+    "accelerate.state:GradientState": ("sync_gradients", "plugin_kwargs"),
+    "accelerate.utils.dataclasses:ProjectConfiguration": ("iteration",),
+}
+"""The attributes that decide when gradients are applied, hold a trigger, and number the script's own checkpoints."""
 
 
 def describe_trainer_objects(scope: Scope) -> None:
@@ -34,6 +41,17 @@ def describe_trainer_objects(scope: Scope) -> None:
         "LIGHTNING.utilities.combined_loader:CombinedLoader": _is_evaluation_iterator,
     }
     scope.blanks = {cls: is_blank for name, is_blank in blanks.items() for cls in _imported_classes(name)}
+
+
+def track_accelerators(scope: Scope) -> None:
+    """Make a scope inspect the attributes of Accelerate's objects that training changes, and no others."""
+
+    def only(names: tuple[str, ...]) -> Callable[[Any, str], bool]:
+        return lambda _, name: name in names
+
+    filters = {cls: only(names) for path, names in _ACCELERATE_STATE.items() for cls in _imported_classes(path)}
+    scope.inspected_types = tuple(filters)
+    scope.filters = {**scope.filters, **filters}
 
 
 def is_evaluation_setup(change: Change) -> bool:
