@@ -142,7 +142,7 @@ def test_a_multiplied_batch_matches_more_accumulation_and_a_run_can_be_extended(
     train(server, tmp_path, f"{case}-plain", "plain")
     launch(server, tmp_path, f"{case}-accumulate1", "ours", "", "--data-parallel=2")
     assert_parity(server, tmp_path / "ours", tmp_path / "plain", range(1, 4))
-    flags = "--data-parallel=2", "--checkpoint.allow_change=steps"
+    flags = "--data-parallel=2", "--allow-change=steps,arg1"  # the program takes its case as an argument
     assert "resumed from step 3" in launch(server, tmp_path, f"{case}-accumulate1-steps5", "ours", "", *flags)
     assert metrics(tmp_path / "ours")["n_tokens_seen"] == {step: 64 * step for step in range(1, 6)}
 

@@ -27,7 +27,7 @@ _STARTUP_FILES = (
 )
 _IN_BOTH = (
     r"stop\.json|arguments\.json|sources\.json|next_losses\.json",
-    r"restarts/\d+-\d+-\d+\.\w+",
+    r"restarts/\d+-\d+-\d+(?:-\d+)?\.\w+",
     rf"logs/launch\.{_ID}(?:\.\d{{8,}})?\.log",
 )
 
