@@ -61,6 +61,7 @@ class Early(TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         if state.is_world_process_zero:
             print(os.getpid(), file=self.file)
+    def on_step_begin(self, args, state, control, **_):  # a leader's loss during an update would roll the run back
         preempt(state.global_step, state.is_world_process_zero)
 
 args = TrainingArguments("out", max_steps=STEPS, gradient_accumulation_steps=2, use_cpu=True, report_to=[],

@@ -125,7 +125,6 @@ COMMON = (
     r"outlast launch: copied \d+ files to \S+",
     r"outlast launch: stopped as asked \(SIGTERM\): step 6/8 after \S+ 2 groups, 1 restart; to verify: .*",
     r"outlast launch: to resume: the command that started the run, on any host, with the store store",
-    r"outlast launch: moved .* to \S+/written/aside until the script has resumed",
     r"resumed from step 6, \S+",
     r"outlast launch: g\d: finished",
     r"outlast launch: time spent: \d+% computing, .*\d+% waiting for data, \d+% exchanging .*",
@@ -136,11 +135,15 @@ BATCH = r"--data-parallel 2: each step has 2 microbatches of 4 samples: the glob
 VERIFIED = r"verified the resume: step 7 has the recorded loss"
 BITWISE = "outlast launch: resumes: verified, bitwise as without faults"
 SURVIVE = r"outlast: making Trainer\.(train|fit) fault-tolerant"
+MOVED = r"outlast launch: moved .* to \S+/written/aside until the script has resumed"
 EXPECTED = {
-    "loop": (rf"{BATCH}; an epoch has 4 steps, so use that instead of len\(loader\) in a scheduler", VERIFIED, BITWISE),
-    "transformers": (SURVIVE, BATCH, VERIFIED, BITWISE),
+    "loop": (
+        rf"{BATCH}; an epoch has 4 steps, so use that instead of len\(loader\) in a scheduler",
+        *(MOVED, VERIFIED, BITWISE),
+    ),
+    "transformers": (SURVIVE, BATCH, MOVED, VERIFIED, BITWISE),
     "lightning": (
-        *(SURVIVE, BATCH, VERIFIED, BITWISE),
+        *(SURVIVE, BATCH, MOVED, VERIFIED, BITWISE),
         r"epoch \d, step \d: loss \S+  accuracy \S+",
     ),
     "built-in": (r"8 steps are \S+ epochs of the text", r"step \d/8  loss \S+  lr \S+  grad norm .*"),
