@@ -63,8 +63,9 @@ def test_two_groups_train_on_each_batch_once(tmp_path: Path) -> None:
     assert sorted(map(int, (tmp_path / "seen").read_text().split())) == list(range(32))
 
 
-def test_an_edit_of_the_batch_that_has_no_effect_gets_a_warning(tmp_path: Path) -> None:
-    assert "warning: on_train_batch_start changes the batch" in launch(tmp_path, "--", "edit", groups=1)
+def test_an_edit_of_the_batch_that_has_no_effect_is_rejected_unless_it_is_allowed(tmp_path: Path) -> None:
+    assert "on_train_batch_start changes the batch" in launch(tmp_path, "--", "edit", groups=1, code=EXIT_REFUSED)
+    launch(tmp_path, "--allow-change=parity", "--", "edit", groups=1)
     assert max(map(int, (tmp_path / "seen").read_text().split())) == 31
 
 
