@@ -111,7 +111,10 @@ class _Deque(ListStandIn, deque[Any]):
         return deque, ([*self], self.maxlen)
 
     def _extend(self, items: Iterable[Any]) -> None:
-        deque.extend(self, items)
+        extend: Any = deque.extend
+        if torch.compiler.is_compiling():  # in torch 2.16, the code that changes a deque's subclass has a NameError
+            extend = torch.compiler.disable(extend)
+        extend(self, items)
 
     def _items(self) -> list[Any]:
         return [*deque.__iter__(self)]

@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -275,10 +274,15 @@ def test_torch_compile_doesnt_trace_the_recorders(tmp_path: Path, monkeypatch: p
 
     has_parameter = torch.compiler.disable(is_param_in_hook_signature)  # Dynamo fails to trace it in `self.log`
     monkeypatch.setattr("lightning.pytorch.core.module.is_param_in_hook_signature", has_parameter)
-    monkeypatch.setattr(convert_frame, "_compile", compile_frame := Mock(wraps=convert_frame._compile))
+    traced, compile_frame = set[Path](), convert_frame._compile
+
+    def note_file(code: Any, *args: Any, **kwargs: Any) -> Any:  # a checkpoint couldn't store a mock's calls
+        traced.add(Path(code.co_filename))
+        return compile_frame(code, *args, **kwargs)
+
+    monkeypatch.setattr(convert_frame, "_compile", note_file)
     torch.compiler.reset()
     assert_close(train(Compiled, 2, tmp_path, with_outlast), under_ddp("UsesMetrics-2", 2))
-    traced = {Path(call.args[0].co_filename) for call in compile_frame.call_args_list}
     assert PROGRAMS_DIR / "lightning_ranks.py" in traced
     assert not [path for path in traced if path.is_relative_to(ROOT / "src")]
 
