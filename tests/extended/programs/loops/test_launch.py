@@ -51,15 +51,22 @@ ACCELERATOR_STATE = """
 from accelerate import Accelerator
 from accelerate.utils import ProjectConfiguration
 project = ProjectConfiguration("out", automatic_checkpoint_naming=True)
-accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2, project_config=project)
+class Counting(Accelerator):
+    passes = 0
+    def backward(self, loss):
+        self.passes += 1
+        super().backward(loss)
+accelerator = KIND(cpu=True, gradient_accumulation_steps=2, project_config=project)
 critic = network()
 critic_optimizer = torch.optim.AdamW(critic.parameters(), 0.01)
 pairs = [accelerator.prepare(model, optimizer), accelerator.prepare(critic, critic_optimizer)]
 for epoch in range(4):
     if epoch == 1:
         accelerator.gradient_accumulation_steps = 3
-    prepared = accelerator.prepare(DataLoader(Noisy(40), 4, shuffle=True))
-    for i, x in enumerate(prepared):
+    batches = DataLoader(Noisy(40), 4, shuffle=True)
+    if KIND is Accelerator:  # a subclass's list of loaders is tracked, and can't be stored
+        batches = accelerator.prepare(batches)
+    for i, x in enumerate(batches):
         for net, net_optimizer in pairs:  # so the Accelerator's count is no multiple of 3 after an update
             with accelerator.accumulate(net):
                 accelerator.backward(net(x).square().mean())
@@ -67,7 +74,7 @@ for epoch in range(4):
                 net_optimizer.zero_grad()
         fault((epoch, i) == (2, 9))
     accelerator.save_state()
-finish(model, critic, sorted(os.listdir("out/checkpoints")))
+finish(model, critic, getattr(accelerator, "passes", None), sorted(os.listdir("out/checkpoints")))
 """
 LONG_STEPS = """
 from outlast.programs.loops import moments
@@ -147,10 +154,11 @@ def test_ranks_and_libraries_have_their_plain_bits(
     assert result(tmp_path) == plain_result(tmp_path, *(torchrun if ranks > 1 else ()))
 
 
-def test_an_accelerator_continues_its_accumulation_and_the_numbers_of_its_checkpoints(tmp_path: Path) -> None:
-    write(tmp_path, ACCELERATOR_STATE)
+@pytest.mark.parametrize("kind", ["Accelerator", "Counting"])
+def test_an_accelerator_continues_its_accumulation_and_numbers_its_checkpoints(tmp_path: Path, kind: str) -> None:
+    write(tmp_path, ACCELERATOR_STATE.replace("KIND", kind))
     code, out = launch(tmp_path)
-    assert code == EXIT_OK and "verified the resume" in out and "warning:" not in out, out
+    assert code == EXIT_OK and "resumed from step 24" in out and "warning:" not in out, out
     assert result(tmp_path) == plain_result(tmp_path)
 
 

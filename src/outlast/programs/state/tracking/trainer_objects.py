@@ -47,7 +47,8 @@ def track_accelerators(scope: Scope) -> None:
     """Make a scope inspect the attributes of Accelerate's objects that training changes, and no others."""
 
     def only(names: tuple[str, ...]) -> Callable[[Any, str], bool]:
-        return lambda _, name: name in names
+        # Any attribute of a user's subclass may be state.
+        return lambda owner, name: name in names or scope.is_users(type(owner).__module__)
 
     filters = {cls: only(names) for path, names in _ACCELERATE_STATE.items() for cls in _imported_classes(path)}
     scope.inspected_types = tuple(filters)
