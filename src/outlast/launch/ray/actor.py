@@ -151,6 +151,7 @@ class GroupRunner:
     """Prepares a node's directories, starts a fork server, and runs the ranks of one group, across restarts."""
 
     def __init__(self, spec: ActorSpec, plan: RankPlan, host: str) -> None:
+        os.environ.update({**spec.default_env, **os.environ, **spec.env})  # first, because the store may need them
         self._host = host
         program = plan.program
         root = Path(tempfile.mkdtemp(prefix="outlast-ray-"))
@@ -162,7 +163,6 @@ class GroupRunner:
         if spec.start:
             write_start(self._run_dir, spec.start)
             prepare_listings(self._run_dir, "" if spec.shares_run_dir else spec.store)
-        os.environ.update({**spec.default_env, **os.environ, **spec.env})
         if spec.directory:  # Ray's copy serves other groups and later jobs too
             shutil.copytree(".", work, symlinks=True, ignore=lambda folder, _: ["runs"] if folder == "." else [])
             program = program and _relocate(program, spec.directory, work)
