@@ -43,15 +43,19 @@ class StepRecorder:
         self.before_work: Callable[[nn.Module | None], None] = lambda _: None
 
     def begin(self) -> None:
-        """Record the step that begins now."""
+        """Record the step that begins now. All ranks call this together, because it reshards FSDP's modules."""
+        self._sampled = _sampled_parameters([*self._objects.trained_parameters().values()])
+        self._weights = [*map(_sampled_weight, self._sampled)]
+        self.begin_batches()
+
+    def begin_batches(self) -> None:
+        """Record only the batches from now on, until `close`. A rank may do that alone."""
         self.is_recording = True
         self.record = StepRecord(epsilon=lowest_epsilon(()))
         self._modules = {id(module) for module in self._objects.model.modules()}
         self._has_inputs = False
         self._has_called_model = False
         self._gpu_rng = _gpu_rng_state()
-        self._sampled = _sampled_parameters([*self._objects.trained_parameters().values()])
-        self._weights = [*map(_sampled_weight, self._sampled)]
         report_module_calls(self._on_call)
 
     def end(self) -> StepRecord:

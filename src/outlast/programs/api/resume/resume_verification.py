@@ -184,7 +184,7 @@ class ResumeVerifier(StepVerifier):
     def hashing_inputs(self, on_hash: Callable[[BatchHash], object]) -> Iterator[None]:
         """Context manager for a microbatch that loads its own batch, for which the model's inputs stand."""
         recorder = StepRecorder(self._objects)
-        recorder.begin()
+        recorder.begin_batches()
         try:
             yield
         finally:
