@@ -151,12 +151,12 @@ class GroupRunner:
     """Prepares a node's directories, starts a fork server, and runs the ranks of one group, across restarts."""
 
     def __init__(self, spec: ActorSpec, plan: RankPlan, host: str) -> None:
-        os.environ.update({**spec.default_env, **os.environ, **spec.env})  # first, because the store may need them
         self._host = host
         program = plan.program
         root = Path(tempfile.mkdtemp(prefix="outlast-ray-"))
         quiet: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "start_new_session": True}
         self._cleanup = subprocess.Popen(["sh", "-c", _CLEANUP, root], stdin=subprocess.PIPE, bufsize=0, **quiet)
+        os.environ.update({**spec.default_env, **os.environ, **spec.env})  # the store may need them too
         work = root / "work"
         self._run_dir = root / "run"
         (self._run_dir / "logs").mkdir(parents=True)
