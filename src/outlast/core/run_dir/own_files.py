@@ -9,6 +9,8 @@ from collections.abc import Collection, Mapping
 from enum import IntEnum
 from typing import NamedTuple
 
+RESTART_FILE = re.compile(r"restarts/(?P<checkpoint>\d+-\d+-\d+(?:-\d+)?)\.(?P<number>\d{1,9})")
+"""The name of the file that counts one restart of a whole run."""
 _LOG_MARKERS = "outputs/_appended/"
 _TRAINING = r"(?:trainings/\d+/)?"
 _ARCHIVE = r"rolled-back/\d+-[0-9a-f]{8}/"
@@ -27,7 +29,7 @@ _STARTUP_FILES = (
 )
 _IN_BOTH = (
     r"stop\.json|arguments\.json|sources\.json|next_losses\.json",
-    r"restarts/\d+-\d+-\d+(?:-\d+)?\.\w+",
+    RESTART_FILE.pattern,
     rf"logs/launch\.{_ID}(?:\.\d{{8,}})?\.log",
 )
 

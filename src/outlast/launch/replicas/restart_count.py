@@ -8,7 +8,6 @@ fail together write the same file.
 """
 
 import json
-import re
 import zlib
 from collections.abc import Collection
 from pathlib import Path
@@ -16,6 +15,7 @@ from pathlib import Path
 from outlast.config.store_urls import training_location
 from outlast.core.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.core.run_dir import checkpoint_files
+from outlast.core.run_dir.own_files import RESTART_FILE
 from outlast.core.store.checkpoint_store import CheckpointStore
 from outlast.core.store.client.remote_fs import RemoteFS
 from outlast.programs.records.script_sources import read_sources
@@ -24,7 +24,6 @@ from outlast.utils.background import run_briefly
 DIRECTORY = "restarts"
 TIMEOUT_S = 10.0
 """Maximum wait for the store. Without an answer, only this launch's restarts count."""
-_RECORD = re.compile(rf"{DIRECTORY}/(?P<checkpoint>\d+-\d+-\d+(-\d+)?)\.(?P<number>\d{{1,9}})")
 
 
 class RestartCount:
@@ -89,12 +88,12 @@ class RestartCount:
 
 
 def _highest_number(names: Collection[str], checkpoint: str) -> int:
-    matches = filter(None, map(_RECORD.fullmatch, names))
+    matches = filter(None, map(RESTART_FILE.fullmatch, names))
     return max((int(match["number"]) for match in matches if match["checkpoint"] == checkpoint), default=0)
 
 
 def _list_records(remote: RemoteFS) -> list[str]:
-    return [name for name in remote.files(DIRECTORY) if _RECORD.fullmatch(name)]
+    return [name for name in remote.files(DIRECTORY) if RESTART_FILE.fullmatch(name)]
 
 
 def _record(remote: RemoteFS, own: str, checkpoint: str) -> None:

@@ -197,6 +197,9 @@ class StatefulObjects:
 
         Call it at the start of a step's microbatches. A parameter is included from the first call that sees it require
         a gradient, and stays included. The copies in an `AveragedModel` aren't, unless an optimizer has them.
+
+        This reshards FSDP modules, so every rank must call it at the same point. Otherwise only some of them would
+        all-gather in the next forward pass, and hang.
         """
         return self.split_parameters()[0]
 

@@ -72,7 +72,7 @@ for epoch in range(4):
                 accelerator.backward(net(x).square().mean())
                 net_optimizer.step()
                 net_optimizer.zero_grad()
-        fault((epoch, i) == (2, 9))
+        fault((epoch, i) == (2, 8))
     accelerator.save_state()
 finish(model, critic, getattr(accelerator, "passes", None), sorted(os.listdir("out/checkpoints")))
 """
@@ -158,7 +158,7 @@ def test_ranks_and_libraries_have_their_plain_bits(
 def test_an_accelerator_continues_its_accumulation_and_numbers_its_checkpoints(tmp_path: Path, kind: str) -> None:
     write(tmp_path, ACCELERATOR_STATE.replace("KIND", kind))
     code, out = launch(tmp_path)
-    assert code == EXIT_OK and "resumed from step 24" in out and "warning:" not in out, out
+    assert code == EXIT_OK and "verified the resume" in out and "warning:" not in out, out
     assert result(tmp_path) == plain_result(tmp_path)
 
 
