@@ -48,8 +48,9 @@ def reshard(model: nn.Module) -> None:
 
 
 def is_sharded(model: nn.Module) -> bool:
-    """Return whether any of the model's parameters is sharded across ranks."""
-    return any(isinstance(p, DTensor) for p in model.parameters())
+    """Return whether any of the model's parameters is sharded across ranks, even if it is all-gathered now."""
+    # After a forward pass without a backward pass, FSDP2 may leave plain tensors in the place of its DTensors.
+    return bool(fsdp_modules(model)) or any(isinstance(p, DTensor) for p in model.parameters())
 
 
 def fsdp_parameter_ids(modules: Sequence[nn.Module]) -> set[int]:
