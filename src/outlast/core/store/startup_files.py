@@ -89,6 +89,14 @@ def first_startup_file(store: str, path: str, own: bytes) -> bytes:
     return own if remote.create(name, own) else remote.read(name, _MAX_BYTES)
 
 
+def read_startup_file(store: str, path: str) -> bytes | None:
+    """Return the store's copy of a file, or None if it has none. The driver's other errors propagate."""
+    try:
+        return RemoteFS(store).read(f"{DIRECTORY}/{path}", _MAX_BYTES)
+    except FileNotFoundError:
+        return None
+
+
 def publish(store: str, run_dir: Path, path: str) -> None:
     """Replace the store's copy of a file. The driver's errors propagate."""
     RemoteFS(store).publish(f"{DIRECTORY}/{path}", (run_dir / path).read_bytes())

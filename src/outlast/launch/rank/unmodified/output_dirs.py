@@ -53,7 +53,7 @@ class OutputDirs:
     def share(self, trainer: Any) -> None:
         """Point a trainer, its loggers and checkpoint callbacks, and the script's paths to the first directories."""
         places = [(owner, name) for owner, name in _places(trainer) if isinstance(getattr(owner, name, 0), str | Path)]
-        key = self._key(str(self._cwd), [name for _, name in places])
+        key = self._key(str(self._cwd), [name for _, name in places], sys.argv)
         own = [*_directories(trainer)]
         values = [str(getattr(owner, name)) for owner, name in places]
         callbacks = [each for each in getattr(trainer, "checkpoint_callbacks", ()) if getattr(each, "filename", None)]
@@ -105,23 +105,25 @@ class OutputDirs:
             self._link(mine, first)
             sys.audit("outlast.output_dir", first)
 
-    def _key(self, cwd: str, attributes: list[str], arguments: list[str] | None = None) -> str:
+    def _key(self, cwd: str, attributes: list[str], arguments: list[str]) -> str:
         """Return the name of this command's record. Other arguments or an edit may choose a directory on purpose."""
-        command = xxhash.xxh3_64(json.dumps([sys.argv if arguments is None else arguments, cwd, attributes]).encode())
+        command = xxhash.xxh3_64(json.dumps([arguments, cwd, attributes]).encode())
         with suppress(OSError):
             command.update((self._cwd / sys.argv[0]).read_bytes())
         return f"output-{command.hexdigest()}{training_suffix(launch_context.training)}"
 
     def _names_of_first_host(self, store: str, attributes: list[str], own: list[str]) -> list[str]:
         """Return the record of the run's first host, or `own` if this is the first or can't use those directories."""
-        from outlast.core.store.startup_files import first_startup_file
+        from outlast.core.store.startup_files import first_startup_file, read_startup_file
         from outlast.frameworks.relocation import replace_dirs  # only a run with a store loads its code
 
-        path = f"start/{self._key(_CWD, attributes)}/values.json"
+        path = f"start/{self._key(_CWD, attributes, sys.argv[1:])}/values.json"  # the script may be elsewhere here
+        earlier_path = f"start/{self._key(_CWD, attributes, sys.argv)}/values.json"  # that of releases up to 0.7.0
         data = json.dumps(replace_dirs(own, {str(self._cwd): _CWD})).encode()
 
         def exchange() -> list[str]:
-            first = replace_dirs(json.loads(first_startup_file(store, path, data)), {_CWD: str(self._cwd)})
+            stored = first_startup_file(store, path, read_startup_file(store, earlier_path) or data)
+            first = replace_dirs(json.loads(stored), {_CWD: str(self._cwd)})
             return first if all(self._may_rename(*map(Path, pair)) for pair in zip(own, first, strict=True)) else own
 
         return run_briefly(exchange) or own

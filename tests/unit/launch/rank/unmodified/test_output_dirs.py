@@ -1,6 +1,7 @@
 """A script that names another output directory in each process ends with its files in the first."""
 
 import os
+import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -81,6 +82,7 @@ def test_another_host_takes_the_first_name_unless_its_own_is_a_volume(
         os.mkdir = mkdir
         (tmp_path / host / "run/start").mkdir(parents=True)
         monkeypatch.chdir(tmp_path / host)
+        monkeypatch.setattr(sys, "argv", [str(tmp_path / host / "train.py"), "--lr=0.1"])
         if is_volume:
             Path(name).mkdir()
         dirs = OutputDirs(tmp_path / host / "run")
@@ -88,3 +90,15 @@ def test_another_host_takes_the_first_name_unless_its_own_is_a_volume(
         dirs.share(trainer := SimpleNamespace(args=SimpleNamespace(output_dir=str(tmp_path / host / name))))
         expected = tmp_path / host / (name if is_volume else "10")
         assert Path(trainer.args.output_dir) == Path(name).resolve() == expected
+
+
+def test_a_stored_run_of_0_7_keeps_its_first_name(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(launch_context, "plan", RankPlan(outputs=OutputLocation(str(tmp_path / "store"), "", "")))
+    monkeypatch.setattr(sys, "argv", ["/project/train.py"])
+    record = tmp_path / "store/startup/start/output-070956cd879adc42/values.json"  # 0.7.0's name for that command
+    record.parent.mkdir(parents=True)
+    record.write_text('["10", "$CWD"]')
+    start()("11")
+    assert Path("11").resolve() == tmp_path / "10"
