@@ -137,6 +137,7 @@ def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
             steps = state.num_steps
             state.sync_gradients = True
             stack.enter_context(assigned(state, "plugin_kwargs", {**state.plugin_kwargs, "num_steps": 1}))
+            stack.enter_context(replaced(module.Accelerator, "accumulate", _uncounted(module.Accelerator.accumulate)))
         if steps not in (1, microbatches := loop.microbatches // batch_multiplier()):
             loop.reject_difference(
                 f"the Accelerator has gradient_accumulation_steps={steps}, but the optimizer steps after "
@@ -147,6 +148,24 @@ def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
             fixed = property(lambda accelerator: steps, original.fset)
             stack.enter_context(replaced(module.Accelerator, "gradient_accumulation_steps", fixed))
         yield steps
+
+
+def _uncounted(accumulate: Callable[..., AbstractContextManager[None]]) -> Callable[..., AbstractContextManager[None]]:
+    """Return an `Accelerator.accumulate` that doesn't count the batches that outlast accumulates.
+
+    The count would depend on which microbatches this process has computed. A loop that continued from it, after the run
+    or after `load_state`, would make its first update in the middle of a batch.
+    """
+
+    @contextmanager
+    def uncounted(accelerator: Any, *models: Any) -> Iterator[None]:
+        count = accelerator.step
+        with accumulate(accelerator, *models):
+            if accelerator.gradient_state.num_steps == 1:  # otherwise the script has asked for more inside the run
+                accelerator.step = count
+            yield
+
+    return uncounted
 
 
 @contextmanager

@@ -133,6 +133,25 @@ def test_automatic_names_of_checkpoints_continue_after_a_restart(tmp_path):
     assert sorted(path.name for path in tmp_path.glob("checkpoints/*")) == [f"checkpoint_{i}" for i in range(3)]
 
 
+def test_a_plain_loop_accumulates_whole_batches_after_it_loads_a_state_that_the_run_has_saved():
+    accelerator, model, optimizer, loader = prepared(gradient_accumulation_steps=4)
+    with outlast.run("run", model, optimizer, data=loader, epochs=1, accelerator=accelerator) as run:
+        for step in run:
+            for batch in step:
+                with accelerator.accumulate(model):
+                    accelerator.backward(model(batch).sum())
+            optimizer.step()
+            optimizer.zero_grad()
+            accelerator.save_state(f"state-{int(step)}")
+    for state in ("state-1", "state-2"):
+        accelerator.load_state(state)
+        updates = []
+        for _ in range(4):
+            with accelerator.accumulate(model):
+                updates.append(accelerator.sync_gradients)
+        assert updates == [False, False, False, True]
+
+
 def test_a_microbatchs_trigger_reaches_a_process_that_has_not_computed_it():
     def train(steps):
         accelerator, model, optimizer, loader = prepared()
