@@ -10,7 +10,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 RESTART_FILE = re.compile(r"restarts/(?P<checkpoint>\d+-\d+-\d+(?:-\d+)?)\.(?P<number>\d{1,9})")
-"""The name of the file that counts one restart of a whole run."""
+"""Matches the path of the file that records one restart of a whole run."""
 _LOG_MARKERS = "outputs/_appended/"
 _TRAINING = r"(?:trainings/\d+/)?"
 _ARCHIVE = r"rolled-back/\d+-[0-9a-f]{8}/"

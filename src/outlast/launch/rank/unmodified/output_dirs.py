@@ -118,11 +118,12 @@ class OutputDirs:
         from outlast.frameworks.relocation import replace_dirs  # only a run with a store loads its code
 
         path = f"start/{self._key(_CWD, attributes, sys.argv[1:])}/values.json"  # the script may be elsewhere here
-        earlier_path = f"start/{self._key(_CWD, attributes, sys.argv)}/values.json"  # that of releases up to 0.7.0
+        # Up to 0.7.0, the key included the script's path.
+        earlier_path = f"start/{self._key(_CWD, attributes, sys.argv)}/values.json"
         data = json.dumps(replace_dirs(own, {str(self._cwd): _CWD})).encode()
 
         def exchange() -> list[str]:
-            stored = first_startup_file(store, path, read_startup_file(store, earlier_path) or data)
+            stored = read_startup_file(store, earlier_path) or first_startup_file(store, path, data)
             first = replace_dirs(json.loads(stored), {_CWD: str(self._cwd)})
             return first if all(self._may_rename(*map(Path, pair)) for pair in zip(own, first, strict=True)) else own
 

@@ -157,12 +157,12 @@ def _uncounted(accumulate: Callable[..., AbstractContextManager[None]]) -> Calla
     or after `load_state`, would make its first update in the middle of a batch.
     """
 
+    @functools.wraps(accumulate)
     @contextmanager
     def uncounted(accelerator: Any, *models: Any) -> Iterator[None]:
-        count = accelerator.step
         with accumulate(accelerator, *models):
-            if accelerator.gradient_state.num_steps == 1:  # otherwise the script has asked for more inside the run
-                accelerator.step = count
+            if accelerator.gradient_state.num_steps == 1:  # unless the script has changed that number inside the run
+                accelerator.step = 0
             yield
 
     return uncounted
