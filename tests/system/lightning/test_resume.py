@@ -10,6 +10,7 @@ import lightning as L
 import pytest
 import torch
 import torchmetrics
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -140,3 +141,42 @@ def test_what_a_subclass_adds_to_a_checkpoint_callback_or_a_progress_bar_is_rest
             fit_until(stop)
     assert fit_until(-1) == ([1, 0, 1, 2], 12)
     assert not re.search(r"warning: (LowestEpoch|CountingBar)", capsys.readouterr().out)
+
+
+class Validating(L.LightningModule):
+    def __init__(self, stop: int) -> None:
+        super().__init__()
+        self.layer, self._stop = nn.Linear(4, 1), stop
+
+    def training_step(self, x: torch.Tensor) -> torch.Tensor:
+        return self.layer(x).square().mean()
+
+    def validation_step(self, x: torch.Tensor, index: int, dataloader_idx: int) -> None:
+        self.log("output", self.layer(x).mean(), on_step=True)
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        if self.global_step == self._stop:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+@pytest.mark.parametrize("num_sanity_val_steps", [0, 2])
+def test_the_steps_of_validation_batches_continue_in_the_log(tmp_path: Path, num_sanity_val_steps: int) -> None:
+    def logged_steps(name: str, stop: int = -1) -> list[list[int]]:
+        torch.manual_seed(0)
+        logger = L.pytorch.loggers.TensorBoardLogger(tmp_path / name, version=0)
+        options = {"max_epochs": 4, "accelerator": "cpu", "num_sanity_val_steps": num_sanity_val_steps}
+        trainer = L.Trainer(default_root_dir=tmp_path / name, logger=logger, enable_progress_bar=False, **options)
+        if name != "plain":
+            survive(trainer)
+        training, *validation = (DataLoader(torch.ones(size, 4)) for size in (3, 2, 1))
+        trainer.fit(Validating(stop), training, validation)
+        events = EventAccumulator(logger.log_dir).Reload()
+        return [[event.step for event in events.Scalars(f"output_step/dataloader_idx_{i}")] for i in range(2)]
+
+    for stop in (5, 9):  # inside an epoch, and at its end
+        with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+            logged_steps("stopped", stop)
+    assert logged_steps("stopped") == logged_steps("plain")

@@ -1,5 +1,6 @@
 """The values that were logged with `self.log`, as training state. Uses private names of Lightning."""
 
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,6 +14,8 @@ from outlast.programs.state.value_encoding import decode, encode
 _OPTIONS = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx")
 _FIELDS = ("value", "cumulated_batch_size", "_forward_cache", "_update_count", "has_reset")
 _LATEST = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
+_VALIDATED = "validated batches"
+"""The key of each validation loader's count of batches, which is the step at which a logger gets a batch's values."""
 
 
 class LoggedMetrics(DeferredState):
@@ -29,6 +32,7 @@ class LoggedMetrics(DeferredState):
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._results = trainer.fit_loop.epoch_loop._results
+        self._validation = trainer.fit_loop.epoch_loop.val_loop
         self._types = import_for(trainer, "trainer.connectors.logger_connector.result")
         self._sums: dict[str, Any] = {}
         """Metric name -> total and batch size, loaded from an older-format checkpoint."""
@@ -48,12 +52,17 @@ class LoggedMetrics(DeferredState):
             is_torch = reduction is getattr(torch, reduction.__name__)
             results[key] = (options, reduction.__name__, is_torch, result.is_tensor, _plain(fields))
         latest = {name: _plain(getattr(self._trainer._logger_connector, name)) for name in _LATEST}
-        return {"results": tuple(encode([results, latest]))}
+        values: dict[str, Any] = {"results": tuple(encode([results, latest]))}
+        if counts := self._validation._seen_batches_per_dataloader:
+            values[_VALIDATED] = {str(loader): count for loader, count in counts.items()}
+        return values
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Restore the running totals and latest values of the `self.log` metrics from a checkpoint."""
         trainer = self._trainer
         self._results.clear()
+        counts = {int(loader): count for loader, count in values.get(_VALIDATED, {}).items()}
+        self._validation._seen_batches_per_dataloader = defaultdict(int, counts)
         if "sums" in values:
             self._sums = dict(values["sums"])
             results = {}
