@@ -29,10 +29,13 @@ NONDETERMINISTIC = f"run._engine.reproducibility.note_nondeterminism({ALL_KERNEL
 
 
 @pytest.fixture(autouse=True)
-def without_pytests_files(monkeypatch):
-    """Hide the files that are open already, such as pytest's output, which would shorten the step after a stop."""
-    earlier = files_open_for_writing()
-    monkeypatch.setattr(discarded_steps, "files_open_for_writing", lambda: files_open_for_writing() - earlier)
+def without_pytests_files(monkeypatch, tmp_path):
+    """Hide the open files of pytest and of other tests' threads, which would shorten the step after a stop."""
+
+    def files_of_this_test():
+        return {path for path in files_open_for_writing() if path.is_relative_to(tmp_path.resolve())}
+
+    monkeypatch.setattr(discarded_steps, "files_open_for_writing", files_of_this_test)
 
 
 def interrupt(folder, lines, step, stops, **options):
