@@ -162,12 +162,15 @@ class Validating(L.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.1)
 
 
-@pytest.mark.parametrize("num_sanity_val_steps", [0, 2])
-def test_the_steps_of_validation_batches_continue_in_the_log(tmp_path: Path, num_sanity_val_steps: int) -> None:
+@pytest.mark.parametrize(("num_sanity_val_steps", "interval"), [(2, 1), (0, 2)])
+def test_the_steps_of_validation_batches_continue_in_the_log(
+    tmp_path: Path, num_sanity_val_steps: int, interval: int
+) -> None:
     def logged_steps(name: str, stop: int = -1) -> list[list[int]]:
         torch.manual_seed(0)
         logger = L.pytorch.loggers.TensorBoardLogger(tmp_path / name, version=0)
         options = {"max_epochs": 4, "accelerator": "cpu", "num_sanity_val_steps": num_sanity_val_steps}
+        options["check_val_every_n_epoch"] = interval
         trainer = L.Trainer(default_root_dir=tmp_path / name, logger=logger, enable_progress_bar=False, **options)
         if name != "plain":
             survive(trainer)
@@ -176,7 +179,7 @@ def test_the_steps_of_validation_batches_continue_in_the_log(tmp_path: Path, num
         events = EventAccumulator(logger.log_dir).Reload()
         return [[event.step for event in events.Scalars(f"output_step/dataloader_idx_{i}")] for i in range(2)]
 
-    for stop in (5, 9):  # inside an epoch, and at its end
+    for stop in (6, 8):  # at the end of an epoch, and inside one
         with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
             logged_steps("stopped", stop)
     assert logged_steps("stopped") == logged_steps("plain")

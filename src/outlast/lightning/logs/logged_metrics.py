@@ -1,7 +1,8 @@
 """The values that were logged with `self.log`, as training state. Uses private names of Lightning."""
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -10,6 +11,7 @@ from outlast.lightning.internals import import_for
 from outlast.lightning.state import DeferredState
 from outlast.lightning.step.batch_effects import BUILTIN_REDUCTIONS
 from outlast.programs.state.value_encoding import decode, encode
+from outlast.utils.patching import replaced
 
 _OPTIONS = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx")
 _FIELDS = ("value", "cumulated_batch_size", "_forward_cache", "_update_count", "has_reset")
@@ -20,6 +22,8 @@ _VALIDATED = "validated batches"
 
 class LoggedMetrics(DeferredState):
     """Checkpoints the `self.log` metrics: their running epoch totals, and the latest values that callbacks monitor.
+
+    It also checkpoints the number of validated batches, which gives the step of a metric with `on_step=True`.
 
     Args:
         trainer: Lightning's trainer.
@@ -53,7 +57,8 @@ class LoggedMetrics(DeferredState):
             results[key] = (options, reduction.__name__, is_torch, result.is_tensor, _plain(fields))
         latest = {name: _plain(getattr(self._trainer._logger_connector, name)) for name in _LATEST}
         values: dict[str, Any] = {"results": tuple(encode([results, latest]))}
-        if counts := self._validation._seen_batches_per_dataloader:
+        counts = self._validation._seen_batches_per_dataloader
+        if counts:
             values[_VALIDATED] = {str(loader): count for loader, count in counts.items()}
         return values
 
@@ -81,6 +86,23 @@ class LoggedMetrics(DeferredState):
             if fields["value"] is not None:
                 self._results[key] = result = self._types._ResultMetric(meta, is_tensor)
                 vars(result).update(fields)
+
+    @contextmanager
+    def keeping_counts(self) -> Iterator[None]:
+        """Context manager in which setting up the validation loaders doesn't reset the number of validated batches.
+
+        Lightning may do that as late as at a process's first validation, when the state has been restored already.
+        """
+        loop = self._validation
+        setup_data = loop.setup_data
+
+        def set_up() -> None:
+            counts = loop._seen_batches_per_dataloader
+            setup_data()
+            loop._seen_batches_per_dataloader = counts
+
+        with replaced(loop, "setup_data", set_up):
+            yield
 
     def merge_sums(self) -> None:
         """Add the metric totals from an older-format checkpoint to Lightning's, once each metric is logged again."""

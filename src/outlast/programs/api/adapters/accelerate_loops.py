@@ -161,7 +161,8 @@ def _uncounted(accumulate: Callable[..., AbstractContextManager[None]]) -> Calla
     @contextmanager
     def uncounted(accelerator: Any, *models: Any) -> Iterator[None]:
         with accumulate(accelerator, *models):
-            if accelerator.gradient_state.num_steps == 1:  # unless the script has changed that number inside the run
+            # The count is still needed if the script has set `gradient_accumulation_steps` inside the run.
+            if accelerator.gradient_state.num_steps == 1:
                 accelerator.step = 0
             yield
 
