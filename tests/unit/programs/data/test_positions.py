@@ -1,10 +1,11 @@
 """A script's loaders give the plain script's batches and RNG states, also after a restart at any step."""
 
+import enum
 import itertools
 import random
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import pytest
 import torch
@@ -209,3 +210,15 @@ def test_the_search_for_iterators_loads_no_item_of_a_lazy_dictionary() -> None:
 
     registry = Registry(loaded=iter(range(3)))
     assert members_of(registry) == [("loaded", registry["loaded"])]
+
+
+def test_the_search_for_iterators_passes_an_enum_while_a_protocol_extends_iterator() -> None:
+    """grain defines such a protocol. On Python 3.13, it adds `__annotations__` to each class that it examines."""
+
+    class Restartable(Iterator[int], Protocol):
+        def restart(self) -> None: ...
+
+    class Mode(enum.Enum):
+        TRAIN = "train"
+
+    assert ("_value_", "train") in members_of(Mode.TRAIN)

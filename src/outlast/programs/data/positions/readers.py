@@ -242,7 +242,8 @@ def members_of(owner: Any, enters_iterators: bool = False) -> list[tuple[Any, An
 @functools.lru_cache(4096)
 def _iterators_of_class(cls: type) -> list[tuple[str, Any]]:
     """Return the iterators that all instances of a class share, such as an `itertools.count`."""
-    members = (item for base in cls.__mro__ for item in vars(base).items())
+    # A list, because `issubclass` may add `__annotations__` to a member's class, and an enum is its members' class.
+    members = [item for base in cls.__mro__ for item in vars(base).items()]
     return [(name, member) for name, member in members if issubclass(type(member), Iterator)]
 
 
