@@ -183,6 +183,26 @@ if epoch == 1:
     assert outcome.result == script.expected, outcome.output
 
 
+def test_the_start_of_an_epoch_is_repeated_although_a_dictionary_forbids_removing_a_new_key(tmp_path: Path) -> None:
+    """diffusers' `save_pretrained` adds a key to such a dictionary, which is the model's configuration."""
+    text = f"""{SETUP}
+class Frozen(dict):
+    def __delitem__(self, key):
+        raise Exception("frozen")
+
+model.config = Frozen(width=4)
+for epoch in range(3):
+    factor = len(model.config)
+    for x in loader:
+        update(x, factor / len(model.config))
+        model.config[f"saved in epoch {{epoch}}"] = True
+finish(model)
+"""
+    script = killed(tmp_path, text)
+    outcome = script.run(8)
+    assert outcome.result == script.expected, outcome.output
+
+
 def test_the_repeated_start_of_an_epoch_prints_only_if_it_fails(tmp_path: Path) -> None:
     setup = "import logging, tqdm\nlogging.getLogger('script').addHandler(logging.FileHandler('../log'))"
     code = """

@@ -54,6 +54,7 @@ _RESOURCES = (
     *(torch.Stream, torch.Event, RemovableHandle),
 )
 _OWNERS = (nn.Module, Optimizer, Dataset, Sampler, DataLoader, Wrapper, types.CellType)
+_COLLECTIONS = (OrderedDict, dict, list, deque, set)
 _CODE = (type, types.ModuleType, types.FunctionType)
 _RECORDS = (types.SimpleNamespace, argparse.Namespace, UserDict, UserList, functools.partial, types.MethodType)
 _OPAQUE_PACKAGES = (
@@ -424,9 +425,9 @@ def assign(owner: Any, key: Any, value: Any) -> None:
     )
     if isinstance(owner, dict | list | deque):
         if value is not MISSING:
-            owner[key] = value
+            _change(owner, "__setitem__", key, value)
         elif key in owner:
-            del owner[key]
+            _change(owner, "__delitem__", key)
     elif is_registered or isinstance(owner, type | types.CellType) or key in (*_slots(type(owner)), "__class__"):
         base = next(base for base in (nn.Module, type, object) if isinstance(owner, base))
         base.__delattr__(owner, key) if value is MISSING else base.__setattr__(owner, key, value)  # pyright: ignore
@@ -459,5 +460,20 @@ def fill(target: Any, value: Any) -> None:
     elif (memory := c_memory(target)) is not None:
         memory[:] = value
     elif target is not value:
-        target.clear()
-        (target.update if isinstance(target, set | dict) else target.extend)(value)
+        _change(target, "clear")
+        _change(target, "update" if isinstance(target, set | dict) else "extend", value)
+
+
+def _change(collection: Any, method: str, *args: Any) -> None:
+    """Call a method that changes a collection, or that of its built-in base class if the subclass forbids the change.
+
+    The subclass comes first, because it may keep attributes in step with its items. But it needn't allow the reverse
+    of what the program has done: diffusers' `FrozenDict` accepts new keys, and raises if one is deleted.
+    """
+    try:
+        getattr(collection, method)(*args)
+    except Exception:
+        base = next((base for base in _COLLECTIONS if isinstance(collection, base)), type(collection))
+        if base is type(collection):
+            raise
+        getattr(base, method)(collection, *args)
