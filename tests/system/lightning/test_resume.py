@@ -183,3 +183,21 @@ def test_the_steps_of_validation_batches_continue_in_the_log(
         with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
             logged_steps("stopped", stop)
     assert logged_steps("stopped") == logged_steps("plain")
+
+
+def test_a_second_fit_counts_its_validation_batches_from_zero(tmp_path: Path) -> None:
+    def logged_steps(name: str) -> list[int]:
+        logger = L.pytorch.loggers.TensorBoardLogger(tmp_path / name, version=0)
+        options = {"accelerator": "cpu", "num_sanity_val_steps": 0, "enable_progress_bar": False}
+        trainer = L.Trainer(default_root_dir=tmp_path / name, logger=logger, **options)
+        if name != "plain":
+            survive(trainer)
+        model = Validating(stop=-1)
+        training, *validation = (DataLoader(torch.ones(size, 4)) for size in (3, 2, 1))
+        for num_epochs in (2, 4):
+            trainer.fit_loop.max_epochs = num_epochs
+            trainer.fit(model, training, validation)
+        events = EventAccumulator(logger.log_dir, purge_orphaned_data=False).Reload()
+        return [event.step for event in events.Scalars("output_step/dataloader_idx_0")]
+
+    assert logged_steps("surviving") == logged_steps("plain")

@@ -40,6 +40,9 @@ class LoggedMetrics(DeferredState):
         self._types = import_for(trainer, "trainer.connectors.logger_connector.result")
         self._sums: dict[str, Any] = {}
         """Metric name -> total and batch size, loaded from an older-format checkpoint."""
+        if self._validation._combined_loader is None:
+            # Setting up the loaders would reset the counts of an earlier `fit`, which `keeping_counts` prevents.
+            self._validation._seen_batches_per_dataloader.clear()
         super().__init__()
 
     def read(self) -> dict[str, Any]:
@@ -91,7 +94,7 @@ class LoggedMetrics(DeferredState):
     def keeping_counts(self) -> Iterator[None]:
         """Context manager in which setting up the validation loaders doesn't reset the number of validated batches.
 
-        Lightning may do that as late as at a process's first validation, when the state has been restored already.
+        Lightning may set up those loaders as late as a process's first validation, after the state has been restored.
         """
         loop = self._validation
         setup_data = loop.setup_data
