@@ -18,6 +18,7 @@ from outlast.core.replication.protocol.decisions import Attempt
 from outlast.core.replication.protocol.effects import QuorumResult, RequestQuorum
 from outlast.core.replication.protocol.state_machine import Action, StepStateMachine
 from outlast.core.replication.quorum_client import QuorumClient
+from outlast.errors import EXIT_REFUSED
 from outlast.launch.rank import main as rank
 
 POLL_S = 0.1
@@ -31,11 +32,13 @@ class Hold(NamedTuple):
         step: The last step that is committed until then.
         groups: The number of groups that must have that step's state.
         deaths: The number of deaths of groups that the run directory must have recorded before that.
+        ends_at_rejection: Whether the rejection of a group, which then never returns, releases the hold too.
     """
 
     step: int
     groups: int = 1
     deaths: int = 0
+    ends_at_rejection: bool = False
 
 
 def hold_env(*holds: Hold) -> dict[str, str]:
@@ -77,8 +80,10 @@ def _required_groups(run_dir: Path, step: int) -> int:
         return sys.maxsize
     for hold in map(Hold._make, json.loads(os.environ.get(_HOLDS, "[]"))):
         if hold.step == step:
-            deaths = sum(event["kind"] == "died" and event["code"] != 0 for event in read_events(run_dir))
-            return hold.groups if deaths >= hold.deaths else sys.maxsize
+            codes = [event["code"] for event in read_events(run_dir) if event["kind"] == "died" and event["code"] != 0]
+            if hold.ends_at_rejection and EXIT_REFUSED in codes:
+                return 0
+            return hold.groups if len(codes) >= hold.deaths else sys.maxsize
     return 0
 
 

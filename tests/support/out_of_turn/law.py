@@ -104,6 +104,8 @@ def _verdict(place: Place, state: State, outcome: Outcome, expected: Result) -> 
     if place.is_divided(state) and not _was_divided(place, state, outcome):
         return Verdict("NOT DIVIDED", "\n".join(re.findall(r".*every group.*", outcome.output)))
     if not _was_repeated(place, state, outcome):
+        if may_object and (line := next(filter(state.is_named_in, outcome.errors), "")):
+            return Verdict("rejected", line)  # only the group that would have repeated the code
         return Verdict("warned", warning) if warning and may_object else Verdict("NOT REPEATED")
     return Verdict("right")
 

@@ -18,7 +18,7 @@ from shared_session import shared_directory
 from out_of_turn.places import PLACES, Place
 from out_of_turn.scripts import script_source
 from out_of_turn.states import State
-from outlast.errors import EXIT_STOPPED
+from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 
 ABORTED = -signal.SIGKILL
 """The exit code of a launch that the test has ended, because its groups kept failing."""
@@ -63,8 +63,10 @@ class Outcome:
 
     @property
     def errors(self) -> list[str]:
-        """The lines with which outlast has ended a process."""
-        return re.findall(r"\boutlast: (?!warning|notice)(?!.*so every group).*", self.output) if self.code else []
+        """The lines with which outlast has ended a process. The run may have finished without a rejected group."""
+        if self.code == 0 and f"rejected (exit code {EXIT_REFUSED})" not in self.output:
+            return []
+        return re.findall(r"\boutlast: (?!warning|notice)(?!.*so every group).*", self.output)
 
     def visits(self, state: State) -> list[Visit]:
         """Return the calls that have changed a state, including those that were undone."""

@@ -184,7 +184,7 @@ PLACES = {
         "loop",
         {"tail": "visit(int(epoch))"} | _AFTER_FIRST_STEP,
         _TWO_GROUPS,
-        holds=[Hold(FAULT_STEP, groups=2)],
+        holds=[Hold(FAULT_STEP, groups=2, ends_at_rejection=True)],
         fault="pause",
         repetition=Repetition(0),
     ),
