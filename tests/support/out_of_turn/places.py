@@ -209,7 +209,7 @@ PLACES = {
         {"begin": "visit(0); self.log = open('log', 'a') if state.is_world_process_zero else None"} | _AFTER_FIRST_STEP,
         _TWO_GROUPS,
         chaos="kill g0 at step 2",
-        holds=[Hold(2, groups=1, deaths=1), Hold(4, groups=2, deaths=1)],
+        holds=[Hold(2, groups=1, deaths=1), Hold(4, groups=2, deaths=1, ends_at_rejection=True)],
         repetition=Repetition(0, times=4),
     ),
     "transformers_trial": Place(

@@ -13,7 +13,12 @@ _SAMPLE = {
     "transformers_evaluation": ("list_in_trainer", "read_list_in_global", "persistent_buffer_in_model"),
     "lightning_epoch_start": ("non_persistent_buffer_in_model", "optimizer_state_in_model", "list_in_callback"),
     "lightning_training_step": ("list_in_model", "summed_metric_in_model"),
-    "lightning_rank_batch_end": ("frozen_parameter_in_model", "scheduler_in_model", "int_in_class"),
+    "lightning_rank_batch_end": (
+        "frozen_parameter_in_model",
+        "scheduler_in_model",
+        "int_in_class",
+        "iterator_in_model",
+    ),
     "lightning_validation": ("list_in_model", "metric_with_a_history_in_model"),
 }
 """The pairs of every check. The states of a place share one script."""

@@ -207,21 +207,26 @@ class BatchWatcher:
         if 0 < self._thorough_left < math.inf:
             self.keep_watching(start.collection_changes())
 
-    def restore(self, watch: BatchWatch) -> None:
+    def restore(self, watch: BatchWatch) -> list[str]:
         """Give the objects the state with which a watch began, which may be later than their present one.
+
+        Returns:
+            The names of the values whose changes can't be undone, such as an iterator that has advanced.
 
         Raises:
             UserError: A tensor that is too large to be copied has changed in place.
         """
         changes = watch.changes()
         self.keep_watching(changes)
-        for change in watch.undo(changes):
+        lasting = watch.undo(changes)
+        for change in lasting:
             if change.entry.kind is Kind.ARRAY:
                 raise UserError(
                     f"{change.name} is changed in place while a batch is computed, and is too large to be sent to "
                     "other groups: change it in on_train_batch_end, which every group runs"
                 )
         self._latest = watch
+        return [*watch.lasting, *(change.name for change in lasting)]
 
     @contextmanager
     def out_of_turn(self, start: BatchWatch | None = None, is_batch_ahead: bool = False) -> Iterator[BatchWatch]:
@@ -240,9 +245,9 @@ class BatchWatcher:
             self.restore(start)
         yield start or present
         with self._trusting_layers(present, is_batch_ahead):
-            self.restore(present)
+            lasting = self.restore(present)
         self._tracker.report(
-            present.lasting,
+            lasting,
             "warning: a batch changes {}, which can't be undone or sent, so with several groups each sees only the "
             "changes of its own batches. If training depends on it, change it in on_train_batch_end",
         )
