@@ -47,7 +47,8 @@ def never_leads(self: replica.Replica, action: Action, inner: Any = replica.Repl
         self.is_leader = False
 
 
-BROKEN_LINKS = {**EVEN, "transport_p": 0.3, "pause_s": 15.0}
+# With more failures, the pauses between the retries of correct code would add up to the limit too.
+BROKEN_LINKS = {**EVEN, "transport_p": 0.1, "pause_s": 15.0}
 
 REPLICA_BUGS = {
     "reassigned gradients are kept": ("sums", WORLDS["forks"], "run", without_effect(effects.DropGradients)),

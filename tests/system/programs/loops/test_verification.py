@@ -76,7 +76,8 @@ def test_lost_state_is_rejected_until_the_named_flag_is_passed(tmp_path: Path, s
 def test_lost_state_never_gives_another_result_and_exit_code_0(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     script = Script(tmp_path, with_lost_state(rng.choice([*USES_OF_LOST_STATE.values(), "count(), update(x)"])))
-    interrupt(script, rng.choice([3, 4, 7, 8, 9, 10, 13, 14]), stops=rng.random() < 0.5)  # two steps precede an epoch
+    # Two steps precede the next epoch. After step 4, the kill would directly follow the first epoch's checkpoint.
+    interrupt(script, rng.choice([3, 7, 8, 9, 10, 13, 14]), stops=rng.random() < 0.5)
     outcome = script.run(rng.choice([1, 100]))
     assert outcome.code == EXIT_REFUSED or outcome.result == script.expected, outcome.output
 
