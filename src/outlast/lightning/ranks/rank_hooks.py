@@ -32,7 +32,7 @@ from outlast.programs.effects.record import Call, Write
 from outlast.programs.effects.training_watch import tensor_dicts
 from outlast.programs.effects.watch import can_undo, watch_members
 from outlast.programs.effects.weights import StagedWeights, Weights
-from outlast.programs.state.tracking.ownership import summarize
+from outlast.programs.state.tracking.objects import Kind
 from outlast.utils.patching import replaced
 
 _START = "on_train_batch_start"
@@ -250,9 +250,12 @@ class _ObservedCall:
             return "changes an optimizer's state"
         if self._metric_calls.reduced_values and synced_calls([self._metric_calls]):
             return "computes a metric over all ranks"
-        lasting = [change.name for change in self._before.changes() if not can_undo(change)]
-        lasting += self._before.lasting
-        return f"changes {summarize(lasting)}, which can't be undone" if lasting else ""
+        for change in self._before.changes():
+            if change.entry.kind is Kind.ITERATOR:
+                return f"advances the iterator {change.name}"
+            if change.entry.kind is Kind.ARRAY and not can_undo(change):
+                return f"changes {change.name}, which is too large to copy"
+        return ""
 
     def repeat(self, hook: Callable[[], Any], batch: Any, assignments: Sequence[Write]) -> Recording:
         """Run the hook for another rank, given that rank's assignments to attributes. Return its effects, undone.

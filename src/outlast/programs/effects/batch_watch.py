@@ -39,7 +39,8 @@ class BatchScope(Scope):
         held = attributes(value).values()
         is_plain = all(kind_of_class(type(v)) or callable(v) or dataclasses.is_dataclass(type(v)) for v in held)
         is_small = is_plain or hasattr(type(value), "state_dict") or isinstance(value, Mapping) or callable(value)
-        is_skipped = type(value).__module__.startswith(_SKIPPED_PACKAGES) or not is_small
+        is_compared = is_small or isinstance(value, Iterator)  # such as a second loader's
+        is_skipped = type(value).__module__.startswith(_SKIPPED_PACKAGES) or not is_compared
         return Kind.OPAQUE if is_skipped or holds_resource(value) else super().kind_in_library(value)
 
 
@@ -248,8 +249,8 @@ class BatchWatcher:
             lasting = self.restore(present)
         self._tracker.report(
             lasting,
-            "warning: a batch changes {}, which can't be undone or sent, so with several groups each sees only the "
-            "changes of its own batches. If training depends on it, change it in on_train_batch_end",
+            "warning: a batch changes {}, which can't be undone or sent. So that change may be repeated, and with "
+            "several groups each may lack the others'. If training depends on it, change it in on_train_batch_end",
         )
 
     def _trusting_layers(self, watch: BatchWatch | None, is_allowed: bool) -> AbstractContextManager[None]:

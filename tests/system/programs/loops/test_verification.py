@@ -73,13 +73,17 @@ def test_lost_state_is_rejected_until_the_named_flag_is_passed(tmp_path: Path, s
 
 
 @pytest.mark.parametrize("seed", range(by_check(3, release=30, full=300)))
-def test_lost_state_never_gives_another_result_and_exit_code_0(tmp_path: Path, seed: int) -> None:
+def test_lost_state_is_noticed_if_a_step_after_the_checkpoint_was_recorded(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     script = Script(tmp_path, with_lost_state(rng.choice([*USES_OF_LOST_STATE.values(), "count(), update(x)"])))
-    # Two steps precede the next epoch. After step 4, the kill would directly follow the first epoch's checkpoint.
-    interrupt(script, rng.choice([3, 7, 8, 9, 10, 13, 14]), stops=rng.random() < 0.5)
+    step = rng.choice([3, 4, 7, 8, 9, 10, 13, 14])  # two steps precede the next epoch
+    stops = rng.random() < 0.5
+    interrupt(script, step, stops)
     outcome = script.run(rng.choice([1, 100]))
-    assert outcome.code == EXIT_REFUSED or outcome.result == script.expected, outcome.output
+    if step == 4 and not stops:  # this kill directly follows the checkpoint at the end of the first epoch
+        assert resumes(script).startswith("not verified"), outcome.output
+    else:
+        assert outcome.code == EXIT_REFUSED or outcome.result == script.expected, outcome.output
 
 
 def test_the_inputs_of_the_model_stand_for_batches_that_no_loader_has_delivered(tmp_path: Path) -> None:

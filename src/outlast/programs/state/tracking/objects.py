@@ -54,7 +54,6 @@ _RESOURCES = (
     *(torch.Stream, torch.Event, RemovableHandle),
 )
 _OWNERS = (nn.Module, Optimizer, Dataset, Sampler, DataLoader, Wrapper, types.CellType)
-_COLLECTIONS = (OrderedDict, dict, list, deque, set)
 _CODE = (type, types.ModuleType, types.FunctionType)
 _RECORDS = (types.SimpleNamespace, argparse.Namespace, UserDict, UserList, functools.partial, types.MethodType)
 _OPAQUE_PACKAGES = (
@@ -465,7 +464,7 @@ def fill(target: Any, value: Any) -> None:
 
 
 def _change(collection: Any, method: str, *args: Any) -> None:
-    """Call a method that changes a collection, or that of its built-in base class if the subclass forbids the change.
+    """Call a method that changes a collection. If a dictionary's class forbids that, call its built-in base's.
 
     The subclass comes first, because it may keep attributes in step with its items. But it needn't allow the reverse
     of what the program has done: diffusers' `FrozenDict` accepts new keys, and raises if one is deleted.
@@ -473,7 +472,7 @@ def _change(collection: Any, method: str, *args: Any) -> None:
     try:
         getattr(collection, method)(*args)
     except Exception:
-        base = next((base for base in _COLLECTIONS if isinstance(collection, base)), type(collection))
-        if base is type(collection):
-            raise
+        if not isinstance(collection, dict):
+            raise  # a list that was extended in part would get some items twice
+        base = OrderedDict if isinstance(collection, OrderedDict) else dict
         getattr(base, method)(collection, *args)
