@@ -27,6 +27,7 @@ from torch import nn
 
 from outlast.core.gradients.numerics.rng import GENERATORS
 from outlast.programs.data.streams.hidden_state import MAX_ITEMS, MAX_OBJECTS, children_of, find_generators
+from outlast.utils.references import referents
 from outlast.utils.user_sources import is_user_module
 
 _DATA = (int, float, str, bytes, type(None), torch.Tensor, np.ndarray, np.generic)
@@ -74,7 +75,7 @@ class GeneratorSearch:
     def _read_watched(self) -> list[Any]:
         """Return the objects that are now in the places which were searched."""
         global_values = (namespace.get(name) for namespace, name in self._watched_globals)
-        return [*gc.get_referents(*self._watched), *global_values]
+        return [*referents(*self._watched), *global_values]
 
     def _children(self, owner: Any) -> _References:
         """Return the references that the search follows from an object, and watch the places that hold them."""

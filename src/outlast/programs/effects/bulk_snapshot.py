@@ -26,6 +26,7 @@ from torch.utils.hooks import RemovableHandle
 from outlast.programs.state.tracking.objects import Kind, Scope, attributes, c_memory
 from outlast.programs.state.tracking.snapshot import Entry, Limits, Snapshot
 from outlast.utils.patching import assigned
+from outlast.utils.references import referents
 
 _COLLECTIONS = (dict, OrderedDict, list, set)
 _REGISTRIES = ("_modules", "_parameters", "_buffers")
@@ -212,7 +213,7 @@ class _Contents:
         self._members_by_entry = [_members(each) for each in containers.values()]
 
     def _read_members(self) -> list[Any]:
-        members = gc.get_referents(*self._containers)
+        members = referents(*self._containers)
         with suppress(KeyError):  # an attribute was deleted, so the result is shorter
             for names, dicts in self._layers.items():
                 members += chain.from_iterable(map(itemgetter(*names), dicts))
@@ -253,7 +254,7 @@ class _Subtrees(NamedTuple):
 
 def _members(containers: Iterable[Any]) -> list[Any]:
     """Return the keys and values in some containers, and the containers themselves as separators."""
-    parts = ((each, *gc.get_referents(each), *(each if issubclass(type(each), dict) else ())) for each in containers)
+    parts = ((each, *referents(each), *(each if issubclass(type(each), dict) else ())) for each in containers)
     return [*chain.from_iterable(parts)]
 
 

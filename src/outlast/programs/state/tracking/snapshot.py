@@ -39,6 +39,7 @@ from outlast.programs.state.tracking.objects import (
     kind_of_class,
     raw_memory,
 )
+from outlast.utils.references import referents
 from outlast.utils.stored_types import DICTS, FROZEN_DICTS, SCALARS
 
 MAX_OBJECTS = 100_000
@@ -582,7 +583,7 @@ def _fields_of_items(entry: Entry) -> list[Any]:
     is_record = is_container or not kind_of_class(cls) or cls is types.SimpleNamespace
     if not is_record or len(items) * (len(first if is_container else attributes(first)) or 1) > MAX_FIELDS:
         return []
-    fields = gc.get_referents(*(items if is_container else map(attributes, items)))
+    fields = referents(*(items if is_container else map(attributes, items)))
     return [len(fields), *fields]
 
 
