@@ -81,7 +81,7 @@ def test_lost_state_is_noticed_if_a_step_after_the_checkpoint_was_recorded(tmp_p
     interrupt(script, step, stops)
     outcome = script.run(rng.choice([1, 100]))
     if step == 4 and not stops:  # this kill directly follows the checkpoint at the end of the first epoch
-        assert resumes(script).startswith("not verified"), outcome.output
+        assert resumes(script).startswith("continued, but not verified"), outcome.output
     else:
         assert outcome.code == EXIT_REFUSED or outcome.result == script.expected, outcome.output
 

@@ -33,9 +33,7 @@ class CallInSameProcess:
 
     def load(self) -> tuple[Callable[..., object], tuple[Any, ...]]:
         """Return the function and a copy of its arguments. As in a child, tensors share the parent's memory."""
-        unpickler: Any = pickle.Unpickler(io.BytesIO(self._data.getvalue()))  # noqa: S301 (this process wrote it)
-        unpickler.persistent_load = self._cuda_tensors.__getitem__
-        return unpickler.load()
+        return _TensorUnpickler(self._data.getvalue(), self._cuda_tensors).load()
 
     def _keep_if_on_gpu(self, value: Any) -> int | None:
         if type(value) not in (Tensor, nn.Parameter) or not value.is_cuda:
@@ -43,6 +41,17 @@ class CallInSameProcess:
         alias = nn.Parameter(value.detach(), False) if type(value) is nn.Parameter else value.detach()
         self._cuda_tensors.setdefault(id(value), alias.requires_grad_(value.requires_grad))
         return id(value)
+
+
+class _TensorUnpickler(pickle.Unpickler):
+    """Loads what this process has pickled, given the tensors that it has kept in place of pickling them."""
+
+    def __init__(self, data: bytes, tensors: dict[int, Tensor]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._tensors = tensors
+
+    def persistent_load(self, pid: int) -> Tensor:
+        return self._tensors[pid]
 
 
 class _RunningChild:

@@ -2,6 +2,7 @@
 
 import logging
 import sys
+import warnings
 from collections.abc import Callable
 from functools import partial
 from types import ModuleType
@@ -65,7 +66,8 @@ class ProcessState:
 
 def _value_of(read: Callable[[], Any]) -> Any:
     try:
-        return read()
+        with warnings.catch_warnings(action="ignore"):  # torch 2.9 advises against reading the older flags for TF32
+            return read()
     except RuntimeError:  # PyTorch's older flags for TF32 can't be read once a script has used the newer ones
         return None
 
