@@ -1,6 +1,7 @@
 """Whatever training changes is saved and restored, and what belongs to the process stays with it."""
 
 import ast
+import gc
 import re
 import time
 
@@ -13,6 +14,7 @@ from tracked_scripts import train, train_until
 import outlast
 from outlast.programs.api.epochs import Epoch
 from outlast.programs.api.step import Step
+from outlast.programs.state.tracking.derived_tensors import DerivedTensors
 from outlast.programs.state.tracking.objects import Scope, attributes
 from outlast.programs.state.tracking.ownership import Comparison
 from outlast.programs.state.tracking.snapshot import Snapshot, is_same
@@ -413,6 +415,24 @@ def test_what_is_computed_from_the_weights_inside_the_run_keeps_its_first_values
     assert "warning" not in capsys.readouterr().out and not torch.overrides.has_torch_function([torch.ones(1)])
 
 
+def test_a_derived_tensor_stays_known_after_a_garbage_collection_and_thousands_of_others():
+    source = torch.ones(3)
+    derived = DerivedTensors()
+    derived.start([source])
+    try:
+        kept = source * 2
+        cycle = [kept.untyped_storage()]
+        cycle.append(cycle)
+        del cycle
+        gc.collect()
+        for _ in range(3000):
+            source + 1
+    finally:
+        derived.stop()
+    assert kept in derived and kept[1:] in derived
+    assert not any(torch.ones(3) in derived for _ in range(100))
+
+
 def test_data_and_copies_of_frozen_weights_that_are_made_inside_the_run_are_not_stored(tmp_path, capsys):
     lines = {
         "setup": "model[1].base = nn.Linear(500, 500).requires_grad_(False)",
@@ -543,6 +563,7 @@ def test_a_snapshot_runs_no_user_code():
 
 
 def test_a_module_that_hides_its_dictionary_has_no_attributes():
+    pytest.importorskip("cryptography", "41")  # which has moved that module
     assert attributes(pytest.importorskip("cryptography.hazmat.bindings._rust")._openssl.lib) == {}
 
 

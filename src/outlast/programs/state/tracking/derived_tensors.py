@@ -13,9 +13,11 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor, overrides
 from torch.distributed.tensor import DTensor
+from torch.multiprocessing.reductions import StorageWeakRef
 
 _FOLLOWED = (Tensor, torch.ScriptObject)
 """The latter holds the packed weights of PyTorch's quantized layers."""
+_MIN_STORAGES_TO_PRUNE = 1000
 
 
 class DerivedTensors(overrides.TorchFunctionMode):
@@ -23,7 +25,10 @@ class DerivedTensors(overrides.TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self._storages = WeakValueDictionary[int, Any]()
+        # With torch 2.9, the garbage collector may clear Python's own weak reference to a storage that is still in use.
+        self._storages = set[StorageWeakRef]()
+        self._num_to_prune_at = _MIN_STORAGES_TO_PRUNE
+        self._without_storage = WeakValueDictionary[int, Any]()
 
     def start(self, sources: Iterable[Tensor]) -> None:
         """Begin to follow the values of some tensors, in this thread."""
@@ -37,7 +42,10 @@ class DerivedTensors(overrides.TorchFunctionMode):
             overrides._push_mode(mode)
 
     def __contains__(self, value: Any) -> bool:
-        return issubclass(type(value), _FOLLOWED) and id(_storage(value)) in self._storages
+        if not issubclass(type(value), _FOLLOWED):
+            return False
+        storage = _storage(value)
+        return id(value) in self._without_storage if storage is None else storage in self._storages
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -48,8 +56,16 @@ class DerivedTensors(overrides.TorchFunctionMode):
         return result
 
     def _add(self, values: Iterable[Any]) -> None:
-        storages = (_storage(value) for value in values if not getattr(value, "is_meta", False))
-        self._storages.update((id(storage), storage) for storage in storages)
+        for value in values:
+            if getattr(value, "is_meta", False):
+                continue
+            if (storage := _storage(value)) is None:
+                self._without_storage[id(value)] = value
+            else:
+                self._storages.add(storage)
+        if len(self._storages) >= self._num_to_prune_at:  # an evaluation before the loop makes millions of tensors
+            self._storages = {storage for storage in self._storages if not storage.expired()}
+            self._num_to_prune_at = max(2 * len(self._storages), _MIN_STORAGES_TO_PRUNE)
 
 
 def _inputs(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[Any]:
@@ -65,8 +81,8 @@ def _tensors(values: Iterable[Any]) -> Iterator[Any]:
     return (item for items in lists for item in items if isinstance(item, _FOLLOWED))
 
 
-def _storage(value: Any) -> Any:
-    """Return the storage that a tensor shares with its views, or the value itself if it has none."""
+def _storage(value: Any) -> StorageWeakRef | None:
+    """Return the storage that a tensor shares with its views, or None if it has none, as a sparse one doesn't."""
     with torch._C.DisableTorchFunction(), suppress(AttributeError, RuntimeError):
-        return (value._local_tensor if isinstance(value, DTensor) else value).untyped_storage()
-    return value
+        return StorageWeakRef((value._local_tensor if isinstance(value, DTensor) else value).untyped_storage())
+    return None
