@@ -19,6 +19,7 @@ from typing import Any
 import forked
 from shared_session import session_pid
 
+from outlast.errors import ConfigError
 from outlast.utils.processes.process_state import state
 
 BUSY_POLL_S, IDLE_POLL_S = 0.02, 0.5
@@ -29,7 +30,7 @@ def preload(modules: Sequence[str]) -> None:
     """Import those of the modules that are installed."""
     gc.disable()  # the imports create many objects and little garbage
     for name in modules:
-        with contextlib.suppress(ImportError):
+        with contextlib.suppress(ImportError, ConfigError):  # the built-in trainer raises the latter without grain
             importlib.import_module(name)
     gc.freeze()
     gc.enable()
