@@ -2,11 +2,12 @@
 
 A restarted process runs that code on a checkpoint's weights, so it can't compute them again.
 
-A `TorchFunctionMode` follows that code, because nothing else shows which tensors come from the restored weights.
+A `TorchFunctionMode` follows that code, because nothing else shows which tensors come from the restored weights. It
+can't follow compiled functions, so those run eagerly. They would have to be compiled again without the mode anyway.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -29,14 +30,17 @@ class DerivedTensors(overrides.TorchFunctionMode):
         self._storages = set[StorageWeakRef]()
         self._num_to_prune_at = _MIN_STORAGES_TO_PRUNE
         self._without_storage = WeakValueDictionary[int, Any]()
+        self._eager = ExitStack()
 
     def start(self, sources: Iterable[Tensor]) -> None:
         """Begin to follow the values of some tensors, in this thread."""
         self._add(sources)
+        self._eager.enter_context(torch.compiler.set_stance("force_eager"))
         overrides._push_mode(self)
 
     def stop(self) -> None:
         """Stop following. Modes that the script has entered since `start` stay active."""
+        self._eager.close()
         modes = [overrides._pop_mode() for _ in overrides._get_current_function_mode_stack()]
         for mode in (mode for mode in reversed(modes) if mode is not self):
             overrides._push_mode(mode)
@@ -84,5 +88,7 @@ def _tensors(values: Iterable[Any]) -> Iterator[Any]:
 def _storage(value: Any) -> StorageWeakRef | None:
     """Return the storage that a tensor shares with its views, or None if it has none, as a sparse one doesn't."""
     with torch._C.DisableTorchFunction(), suppress(AttributeError, RuntimeError):
+        if isinstance(value, Tensor):
+            value = torch.func.debug_unwrap(value)  # inside `vmap`, whose result shares the inner tensor's storage
         return StorageWeakRef((value._local_tensor if isinstance(value, DTensor) else value).untyped_storage())
     return None
