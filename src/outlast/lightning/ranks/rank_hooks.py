@@ -250,7 +250,8 @@ class _ObservedCall:
             return "changes an optimizer's state"
         if self._metric_calls.reduced_values and synced_calls([self._metric_calls]):
             return "computes a metric over all ranks"
-        for change in self._before.changes():
+        changes = self._before.changes()  # which also updates `lasting`
+        for change in (*changes, *self._before.lasting):
             if change.entry.kind is Kind.ITERATOR:
                 return f"advances the iterator {change.name}"
             if change.entry.kind is Kind.ARRAY and not can_undo(change):

@@ -55,8 +55,8 @@ class BatchWatch(Watch):
         is_tracked: Returns whether a name among those variables is part of the training state.
 
     Attributes:
-        lasting: The names of those variables whose changes can't be undone, as of the last comparison. They aren't
-            among its changes, because running the batch again would change them twice.
+        lasting: The changes of those variables that can't be undone, as of the last comparison. They aren't among
+            its changes, because running the batch again would make them twice.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class BatchWatch(Watch):
         self._code = code
         self._metric_types = metric_types
         self._is_tracked = is_tracked
-        self.lasting = list[str]()
+        self.lasting = list[Change]()
 
     @cached_property
     def metrics(self) -> list[tuple[Path, Any]]:
@@ -111,7 +111,7 @@ class BatchWatch(Watch):
             if is_variable and (self._is_among_objects(change.entry) or not self._is_tracked(change.name)):
                 continue
             if is_variable and not can_undo(change):
-                self.lasting.append(change.name)
+                self.lasting.append(change)
             else:
                 changes.append(change)
         return without_hook_flags(self.objects, changes)
@@ -227,7 +227,7 @@ class BatchWatcher:
                     "other groups: change it in on_train_batch_end, which every group runs"
                 )
         self._latest = watch
-        return [*watch.lasting, *(change.name for change in lasting)]
+        return [change.name for change in (*watch.lasting, *lasting)]
 
     @contextmanager
     def out_of_turn(self, start: BatchWatch | None = None, is_batch_ahead: bool = False) -> Iterator[BatchWatch]:
@@ -249,8 +249,9 @@ class BatchWatcher:
             lasting = self.restore(present)
         self._tracker.report(
             lasting,
-            "warning: a batch changes {}, which can't be undone or sent. So that change may be repeated, and with "
-            "several groups each may lack the others'. If training depends on it, change it in on_train_batch_end",
+            "warning: a batch changes {}, which can't be undone or sent. The change may happen twice, and with "
+            "several groups each may miss those of the other groups. If training depends on it, change it in "
+            "on_train_batch_end",
         )
 
     def _trusting_layers(self, watch: BatchWatch | None, is_allowed: bool) -> AbstractContextManager[None]:
