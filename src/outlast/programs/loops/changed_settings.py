@@ -29,7 +29,7 @@ from outlast.programs.state.stateful_objects import StatefulObjects, numeric_lea
 from outlast.programs.state.tensor_inventory import buffers
 
 _RATES = ("base_lrs", "_last_lr")
-"""The entries of a scheduler's state that `apply_changes` scales with the learning rate."""
+"""The entries of a scheduler's state that begin as copies of the learning rates."""
 
 
 @dataclass(frozen=True)
@@ -109,6 +109,8 @@ class SettingChanges:
         self._initial = objects.capture().plain
         self.new_buffers = {name: each.clone() for name, each in _buffers_of(objects).items() if name in others & known}
         self._schedules = list[_Schedule]()
+        self._with_present_rates = list[LRScheduler]()
+        """The schedulers whose `get_last_lr` has returned their optimizer's rates at the checkpoint."""
 
     def follow_schedules(self, stored: StoredState, may_have_other_functions: bool) -> None:
         """Have the schedulers whose course may be another continue as if they had always had their new settings.
@@ -130,14 +132,18 @@ class SettingChanges:
         schedulers = [*filter(_is_scheduler, named.values())]
         parts = {id(part) for each in schedulers for _, part in leaves(vars(each), "")}
         outermost = [each for each in schedulers if id(each) not in parts]
-        for scheduler in filter(_steps_without_metric, outermost):
+        for scheduler in outermost:
             label = label_of[id(scheduler)]
             optimizer = label_of.get(id(scheduler.optimizer))
             groups = range(len(scheduler.optimizer.param_groups))
             rates = [values.get(f"{optimizer}.param_groups.{index}.lr") for index in groups]
+            has_set_rates = rates == [values.get(f"{label}._last_lr.{index}") for index in groups]
+            if has_set_rates and None not in rates:  # a rate in a tensor is among `_tensor_settings`
+                self._with_present_rates.append(scheduler)
+            if not _steps_without_metric(scheduler):
+                continue
             # Repeating its steps would undo whatever another scheduler, or the script itself, has done to the rates.
             is_alone = sum(other.optimizer is scheduler.optimizer for other in outermost) == 1
-            has_set_rates = rates == [values.get(f"{label}._last_lr.{index}") for index in groups]
             bases = [f"{label}.base_lrs.{index}" for index in groups]
             has_own_bases = all(values.get(name) in (None, self._stored.values.get(name)) for name in bases)
             changed = [name for name in self._changes if name.startswith(f"{label}.")]
@@ -173,6 +179,8 @@ class SettingChanges:
                 live[name].data = value.to(live[name].device)
         for schedule in self._schedules:
             schedule.repeat()
+        for scheduler in self._with_present_rates:
+            scheduler._last_lr = [group["lr"] for group in scheduler.optimizer.param_groups]
 
 
 class _Schedule:

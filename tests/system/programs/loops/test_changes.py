@@ -90,6 +90,26 @@ def test_a_changed_setting_takes_effect_and_lasts(
     assert "verified the resume" in outcome.output
 
 
+@pytest.mark.parametrize(
+    ("scheduler", "metric"), [("StepLR(optimizer, 1)", ""), ("ReduceLROnPlateau(optimizer, patience=0)", "1.0")]
+)
+def test_a_scheduler_reports_a_changed_rate_before_its_next_step(tmp_path: Path, scheduler: str, metric: str) -> None:
+    text = f"""{SETUP}
+scheduler = torch.optim.lr_scheduler.{scheduler}
+for epoch in range(3):
+    for x in loader:
+        update(x)
+        assert scheduler.get_last_lr() == [optimizer.param_groups[0]["lr"]]
+        if step in (2, 4):
+            scheduler.step({metric})
+finish(model)
+"""
+    script = killed(tmp_path, text)
+    script.edit(text.replace("0.01)", "0.005)"))
+    outcome = script.run(8, **allowing("AdamW.lr"))
+    assert outcome.code == EXIT_OK, outcome.output
+
+
 def test_a_rate_in_a_tensor_changes_too(tmp_path: Path) -> None:
     text = SCHEDULED.replace("SCHEDULER", "StepLR(optimizer, 3)").replace("0.01)", "torch.tensor(0.01))")
     script = killed(tmp_path, text)
