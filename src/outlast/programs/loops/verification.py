@@ -48,6 +48,7 @@ from outlast.utils.files import bounded_json
 from outlast.utils.files.atomic_fs import write_atomic
 from outlast.utils.files.own_writes import own_writes
 from outlast.utils.messages.log import logger
+from outlast.utils.messages.startup_notices import StartupNotice
 
 NUM_VERIFIED_STEPS = 2
 MAX_SLOW_WAY_S = 1800.0
@@ -445,7 +446,7 @@ class StepVerifier:
         self._engine.reproducibility.note_nondeterminism(reason)
 
     def _report_unverified(self, reason: str) -> None:
-        self._engine.log(f"notice: this resume can't be verified, because {reason}")
+        self._engine.log(StartupNotice("unverified_resume", f"notice: this resume can't be verified, because {reason}"))
         self._report("unverified", reason)
 
     def _report(self, result: kinds.ResumeResult, reason: str) -> None:

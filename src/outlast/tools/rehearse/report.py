@@ -21,7 +21,13 @@ from outlast.utils.messages.startup_notices import SEE_STATE, SEE_UNCHANGED_LOOP
 
 _WIDTH = 110
 _INDENT = 11
-_COVERED: tuple[NoticeCode, ...] = ("survive_applied", "default_seed", "idle_groups", "saved_values")
+_COVERED: tuple[NoticeCode, ...] = (
+    "survive_applied",
+    "default_seed",
+    "idle_groups",
+    "saved_values",
+    "unverified_resume",
+)
 """The lines that concern only the rehearsal, or that other rows of the report cover."""
 _HEADLINES = {
     "identical": "IDENTICAL: the weights of all {step} steps are bitwise identical with and without faults",

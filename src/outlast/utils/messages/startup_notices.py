@@ -48,6 +48,7 @@ NoticeCode = Literal[
     "unseen_gpu",
     "untested_version",
     "unused_seed",
+    "unverified_resume",
     "whole_shares",
 ]
 SEE_STATE = "; see `outlast docs state`"
