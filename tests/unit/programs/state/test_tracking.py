@@ -435,15 +435,13 @@ def test_a_derived_tensor_stays_known_after_a_garbage_collection_and_thousands_o
 
 def test_what_a_compiled_or_mapped_model_computes_before_the_loop_keeps_its_first_values(tmp_path):
     lines = {
-        "setup": "graphs = []\ncompiled = torch.compile(model[0], backend=lambda graph, _: graphs.append(1) or graph)",
+        "setup": "compiled = torch.compile(model[0], backend='aot_eager'); compiled(dataset.x)",
         "update": "model[0].bias.data += 0.1 * (outputs[0] + mapped[1])",
-        "result": "compiled(dataset.x).shape, bool(graphs)",
     }
     derived = "outputs, mapped = compiled(dataset.x).detach(), torch.vmap(model[0])(dataset.x).detach()"
     expected = train(tmp_path / "above", lines | {"setup": f"{lines['setup']}\n{derived}"})
     train_until(tmp_path / "inside", lines | {"entered": derived}, 4)
     assert train(tmp_path / "inside", lines | {"entered": derived}) == expected
-    assert "True" in expected, "later calls are compiled again"
 
 
 def test_data_and_copies_of_frozen_weights_that_are_made_inside_the_run_are_not_stored(tmp_path, capsys):

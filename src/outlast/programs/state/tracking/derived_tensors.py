@@ -2,19 +2,24 @@
 
 A restarted process runs that code on a checkpoint's weights, so it can't compute them again.
 
-A `TorchFunctionMode` follows that code, because nothing else shows which tensors come from the restored weights. It
-can't follow compiled functions, so those run eagerly. They would have to be compiled again without the mode anyway.
+A `TorchFunctionMode` follows that code, because nothing else shows which tensors come from the restored weights.
+Compiled graphs bypass it, and Dynamo has no hook around their calls, so the graphs that are compiled meanwhile are
+wrapped. Dynamo compiles a function again when the modes change, so no earlier graph is used, and training uses none
+of these.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from typing import Any
+from functools import partial
+from typing import Any, ClassVar
 from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, overrides
 from torch.distributed.tensor import DTensor
 from torch.multiprocessing.reductions import StorageWeakRef
+
+from outlast.utils.patching import replaced
 
 _FOLLOWED = (Tensor, torch.ScriptObject)
 """The latter holds the packed weights of PyTorch's quantized layers."""
@@ -24,23 +29,34 @@ _MIN_STORAGES_TO_PRUNE = 1000
 class DerivedTensors(overrides.TorchFunctionMode):
     """Follows the values of some tensors through PyTorch's operations. `in` tells whether they have reached a value."""
 
+    _active: ClassVar["DerivedTensors | None"] = None
+    """The instance that is following. A graph can't refer to it, because a later run may use the same graph."""
+
     def __init__(self) -> None:
         super().__init__()
         # With torch 2.9, the garbage collector may clear Python's own weak reference to a storage that is still in use.
         self._storages = set[StorageWeakRef]()
         self._num_to_prune_at = _MIN_STORAGES_TO_PRUNE
         self._without_storage = WeakValueDictionary[int, Any]()
-        self._eager = ExitStack()
+        self._patches = ExitStack()
 
     def start(self, sources: Iterable[Tensor]) -> None:
         """Begin to follow the values of some tensors, in this thread."""
+        from torch._dynamo.output_graph import OutputGraph  # which takes long to import
+
         self._add(sources)
-        self._eager.enter_context(torch.compiler.set_stance("force_eager"))
+        compile_graph = OutputGraph.call_user_compiler
+
+        def compile_followed(*args: Any, **kwargs: Any) -> Callable[..., Any]:
+            return partial(DerivedTensors._call_graph, compile_graph(*args, **kwargs))
+
+        self._patches.enter_context(replaced(OutputGraph, "call_user_compiler", compile_followed))
+        self._patches.enter_context(replaced(DerivedTensors, "_active", self))
         overrides._push_mode(self)
 
     def stop(self) -> None:
         """Stop following. Modes that the script has entered since `start` stay active."""
-        self._eager.close()
+        self._patches.close()
         modes = [overrides._pop_mode() for _ in overrides._get_current_function_mode_stack()]
         for mode in (mode for mode in reversed(modes) if mode is not self):
             overrides._push_mode(mode)
@@ -58,6 +74,16 @@ class DerivedTensors(overrides.TorchFunctionMode):
         if not torch.compiler.is_compiling() and any(map(self.__contains__, _inputs(func, args, kwargs or {}))):
             self._add(_tensors(args[:1] if result is None else [result]))  # an assignment returns None
         return result
+
+    @classmethod
+    def _call_graph(cls, graph: Callable[..., Any], *args: Any) -> Any:
+        """Call a compiled graph. If any of its inputs is derived, all of its results count as derived."""
+        active = cls._active
+        if active is None or not any(map(active.__contains__, _tensors(args))):
+            return graph(*args)
+        results = graph(*args)
+        active._add(_tensors([results]))
+        return results
 
     def _add(self, values: Iterable[Any]) -> None:
         for value in values:
