@@ -250,7 +250,7 @@ class BatchWatcher:
         self._tracker.report(
             lasting,
             "warning: a batch changes {}, which can't be undone or sent. The change may happen twice, and with "
-            "several groups each may miss those of the other groups. If training depends on it, change it in "
+            "several groups each may miss the other groups' changes. If training depends on it, change it in "
             "on_train_batch_end",
         )
 

@@ -109,8 +109,8 @@ class SettingChanges:
         self._initial = objects.capture().plain
         self.new_buffers = {name: each.clone() for name, each in _buffers_of(objects).items() if name in others & known}
         self._schedules = list[_Schedule]()
-        self._with_present_rates = list[LRScheduler]()
-        """The schedulers whose `get_last_lr` has returned their optimizer's rates at the checkpoint."""
+        self._schedulers_to_refresh = list[LRScheduler]()
+        """The schedulers whose `get_last_lr` returned their optimizer's rates at the checkpoint."""
 
     def follow_schedules(self, stored: StoredState, may_have_other_functions: bool) -> None:
         """Have the schedulers whose course may be another continue as if they had always had their new settings.
@@ -139,7 +139,7 @@ class SettingChanges:
             rates = [values.get(f"{optimizer}.param_groups.{index}.lr") for index in groups]
             has_set_rates = rates == [values.get(f"{label}._last_lr.{index}") for index in groups]
             if has_set_rates and None not in rates:  # a rate in a tensor is among `_tensor_settings`
-                self._with_present_rates.append(scheduler)
+                self._schedulers_to_refresh.append(scheduler)
             if not _steps_without_metric(scheduler):
                 continue
             # Repeating its steps would undo whatever another scheduler, or the script itself, has done to the rates.
@@ -179,7 +179,7 @@ class SettingChanges:
                 live[name].data = value.to(live[name].device)
         for schedule in self._schedules:
             schedule.repeat()
-        for scheduler in self._with_present_rates:
+        for scheduler in self._schedulers_to_refresh:
             scheduler._last_lr = [group["lr"] for group in scheduler.optimizer.param_groups]
 
 

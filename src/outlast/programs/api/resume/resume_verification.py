@@ -292,9 +292,7 @@ class ResumeVerifier(StepVerifier):
         if was_rolled_back and not is_bitwise_equal(recorded.ranks, found.ranks):  # the record may be what was wrong
             self._resumed = []
             self._check.expected = []
-            reason = f"step {self._engine.step + 1} differs from one that was rolled back"
-            self._engine.log(f"notice: this resume can't be verified, because {reason}")
-            self._report("unverified", reason)
+            self._report_unverified(f"step {self._engine.step + 1} differs from one that was rolled back")
             return
         self._compared = recorded, found
         super()._verify(found, advice)
