@@ -321,8 +321,12 @@ def test_a_dead_standby_lighthouse_is_replaced(launch: Callable[..., Launch]) ->
     serving = run.events("lighthouse")[0]["pid"]
 
     def standbys() -> set[int]:
-        children = (child for child in psutil.Process(run.process.pid).children() if alive(child.pid))
-        return {child.pid for child in children if "lighthouse_main" in " ".join(child.cmdline())} - {serving}
+        found = set[int]()
+        for child in psutil.Process(run.process.pid).children():
+            with contextlib.suppress(psutil.NoSuchProcess):  # the killed one may become a zombie at any moment
+                if alive(child.pid) and "lighthouse_main" in " ".join(child.cmdline()):
+                    found.add(child.pid)
+        return found - {serving}
 
     (first,) = eventually(standbys)
     os.kill(first, signal.SIGKILL)
