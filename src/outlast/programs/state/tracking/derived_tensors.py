@@ -9,7 +9,7 @@ of these.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from typing import Any, ClassVar
 from weakref import WeakValueDictionary
@@ -19,6 +19,7 @@ from torch import Tensor, overrides
 from torch.distributed.tensor import DTensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from outlast.utils.import_hooks import patched_when_imported
 from outlast.utils.patching import replaced
 
 _FOLLOWED = (Tensor, torch.ScriptObject)
@@ -42,15 +43,8 @@ class DerivedTensors(overrides.TorchFunctionMode):
 
     def start(self, sources: Iterable[Tensor]) -> None:
         """Begin to follow the values of some tensors, in this thread."""
-        from torch._dynamo.output_graph import OutputGraph  # which takes long to import
-
         self._add(sources)
-        compile_graph = OutputGraph.call_user_compiler
-
-        def compile_followed(*args: Any, **kwargs: Any) -> Callable[..., Any]:
-            return partial(DerivedTensors._call_graph, compile_graph(*args, **kwargs))
-
-        self._patches.enter_context(replaced(OutputGraph, "call_user_compiler", compile_followed))
+        self._patches.enter_context(patched_when_imported("torch._dynamo.output_graph", _wrapping_graphs))
         self._patches.enter_context(replaced(DerivedTensors, "_active", self))
         overrides._push_mode(self)
 
@@ -96,6 +90,16 @@ class DerivedTensors(overrides.TorchFunctionMode):
         if len(self._storages) >= self._num_to_prune_at:  # an evaluation before the loop makes millions of tensors
             self._storages = {storage for storage in self._storages if not storage.expired()}
             self._num_to_prune_at = max(2 * len(self._storages), _MIN_STORAGES_TO_PRUNE)
+
+
+def _wrapping_graphs(output_graph: Any) -> AbstractContextManager[None]:
+    """Return a context manager in which Dynamo's new graphs report their calls, given its module that compiles them."""
+    compile_graph = output_graph.OutputGraph.call_user_compiler
+
+    def compile_and_wrap(*args: Any, **kwargs: Any) -> Callable[..., Any]:
+        return partial(DerivedTensors._call_graph, compile_graph(*args, **kwargs))
+
+    return replaced(output_graph.OutputGraph, "call_user_compiler", compile_and_wrap)
 
 
 def _inputs(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[Any]:
