@@ -444,6 +444,24 @@ def test_what_a_compiled_or_mapped_model_computes_before_the_loop_keeps_its_firs
     assert train(tmp_path / "inside", lines | {"entered": derived}) == expected
 
 
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_a_tensor_into_which_a_compiled_function_writes_a_derived_value_is_derived(mode):
+    @torch.compile(backend="aot_eager")
+    def accumulate(total, weight, data):
+        total.add_(weight * data)
+
+    weight, data = torch.ones(3), torch.ones(3)
+    derived = DerivedTensors()
+    derived.start([weight])
+    try:
+        with mode():
+            total = torch.zeros(3)
+            accumulate(total, weight, data)
+    finally:
+        derived.stop()
+    assert total in derived and data not in derived
+
+
 def test_data_and_copies_of_frozen_weights_that_are_made_inside_the_run_are_not_stored(tmp_path, capsys):
     lines = {
         "setup": "model[1].base = nn.Linear(500, 500).requires_grad_(False)",

@@ -71,12 +71,17 @@ class DerivedTensors(overrides.TorchFunctionMode):
 
     @classmethod
     def _call_graph(cls, graph: Callable[..., Any], *args: Any) -> Any:
-        """Call a compiled graph. If any of its inputs is derived, all of its results count as derived."""
+        """Call a compiled graph. If any of its inputs is derived, all that it returns or writes counts as derived."""
         active = cls._active
-        if active is None or not any(map(active.__contains__, _tensors(args))):
+        inputs = [*_tensors(args)]
+        if active is None or not any(map(active.__contains__, inputs)):
             return graph(*args)
+        versions = [_version(value) for value in inputs]
         results = graph(*args)
         active._add(_tensors([results]))
+        for value, version in zip(inputs, versions, strict=True):
+            if version is None or version != _version(value):
+                active._add([value])
         return results
 
     def _add(self, values: Iterable[Any]) -> None:
@@ -113,6 +118,12 @@ def _inputs(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, 
 def _tensors(values: Iterable[Any]) -> Iterator[Any]:
     lists = (value if isinstance(value, list | tuple) else [value] for value in values)
     return (item for items in lists for item in items if isinstance(item, _FOLLOWED))
+
+
+def _version(value: Any) -> int | None:
+    """Return the number of in-place writes to a value, or None if PyTorch doesn't count them, as in inference mode."""
+    with torch._C.DisableTorchFunction():
+        return value._version if isinstance(value, Tensor) and not value.is_inference() else None
 
 
 def _storage(value: Any) -> StorageWeakRef | None:
