@@ -1,5 +1,6 @@
 """Tests of the gradient accumulators: order independence, and that each microbatch counts exactly once."""
 
+import gc
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -215,6 +216,25 @@ def test_each_gradient_is_a_view_of_the_flat_one(kind: type[ExactAccumulator]):
     assert [p.grad.shape for p in sums.params if p.grad is not None] == [torch.Size(s) for s in SHAPES]
     totals.grad.zero_()
     assert all(p.grad is not None and not p.grad.any() for p in sums.params)
+
+
+@BOTH
+def test_a_gradient_that_the_program_keeps_after_a_garbage_collection_outlives_its_step(kind: type[ExactAccumulator]):
+    first, second = make_microbatches(2, seed=0)
+    sums = new_accumulator(kind, 1)
+    add(sums, 0, first)
+    sums.settle()
+    sums.hand_out()
+    cycle = [sums.params[0].grad]
+    cycle.append(cycle)
+    del cycle
+    gc.collect()
+    kept = sums.params[0].grad
+    expected = kept.clone()
+    sums.clear()
+    add(sums, 0, second)
+    sums.settle()
+    assert torch.equal(kept, expected)
 
 
 @BOTH
