@@ -90,6 +90,12 @@ def test_warnings_and_notices_are_reported_whatever_their_wording() -> None:
     assert "warning the loss is halved notice another order" in text and "healed to" not in text
 
 
+@pytest.mark.parametrize(("code", "is_reported"), [("unverified_resume", False), (None, True)])
+def test_a_resume_that_the_rehearsal_compares_itself_is_not_called_unverified(code: str, is_reported: bool) -> None:
+    message = {"kind": MESSAGE, "text": "notice: not verified", "is_warning": False, "notice_code": code}
+    assert ("not verified" in text_of(*runs(), message)) is is_reported
+
+
 def test_repeated_work_is_not_called_shared() -> None:
     plain, disturbed = runs()
     for event in select(plain, STATE):

@@ -168,12 +168,12 @@ def format_report(report: Mapping[str, Any]) -> str:
     if len(differing) > 4:
         names += f" and {len(differing) - 4} more"
     lines = [_HEADLINES[report["verdict"]].format(names=names, **report), *textwrap.wrap(report["reason"], _WIDTH), ""]
-    for label, text in _rows(report):
+    for label, text in (*_finding_rows(report), *_fault_rows(report["faults"]), *_cost_rows(report["costs"])):
         lines += textwrap.wrap(text, _WIDTH, initial_indent=label.ljust(_INDENT), subsequent_indent=" " * _INDENT)
     return "\n".join(lines).rstrip()
 
 
-def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _finding_rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     covered = report["coverage"]
     original = report["original"]
     total = f" of {covered['total_steps']}" if covered["total_steps"] else ""
@@ -197,21 +197,27 @@ def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "saved", ", ".join(report["saved"])
     yield from (("warning", text) for text in report["warnings"])
     yield from (("notice", text) for text in report["notices"])
-    if kill := report["faults"]["kill"]:
+
+
+def _fault_rows(faults: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    if kill := faults["kill"]:
         pause = "" if kill["pause_s"] is None else f"; the other groups lost {_time(kill['pause_s'])}"
         yield "kill", f"g{VICTIM} in step {kill['step']}{pause}"
-    if heal := report["faults"]["heal"]:
+    if heal := faults["heal"]:
         yield (
             "heal",
             f"{decimal(heal['bytes'])} in {_time(heal['seconds'])}, {_time(heal['after_kill_s'])} after the kill",
         )
-    if restart := report["faults"].get("restart"):
+    if restart := faults.get("restart"):
         yield "restart", f"loaded step {restart['step']} in {_time(restart['seconds'])}; --groups 2 also tests a heal"
-    if stop := report["faults"]["stop"]:
+    if stop := faults["stop"]:
         yield "stop", f"after step {stop['step']}; wrote {decimal(stop['bytes'])} in {_time(stop['seconds'])}"
-    if resume := report["faults"]["resume"]:
+    if resume := faults["resume"]:
         yield "resume", f"loaded step {resume['step']} in {_time(resume['seconds'])}"
-    if not (costs := report["costs"]):
+
+
+def _cost_rows(costs: Mapping[str, Any] | None) -> Iterator[tuple[str, str]]:
+    if not costs:
         return
     exchange, compute = (costs[key] / costs["step_s"] for key in ("exchange_s", "microbatches_s"))
     shares = f"{exchange:.0%} outlast's quorum and all-reduce, {compute:.0%} microbatches"
