@@ -224,6 +224,28 @@ def test_a_ranks_own_attribute_is_named_if_the_loss_reads_it(is_read: bool, tmp_
     assert ["the loss depends on module.weight" in line for line in differences] == [True] * is_read
 
 
+weights = iter(())
+
+
+@pytest.mark.parametrize("is_global", [True, False])
+def test_a_hook_that_advances_an_iterator_is_not_repeated(is_global: bool, tmp_path: Path, differences: Any) -> None:
+    global weights
+
+    class Draws(Plain):
+        def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
+            weight = next(weights if is_global else self.weights)
+            self.log("weighted", weight * batch[0].std(), sync_dist=True)
+            self.log("drawn", float(weight))
+
+        def setup(self, stage: str) -> None:
+            self.weights = iter(range(100))
+
+    weights = iter(range(100))
+    drawn = [line["drawn"] for line in train(Draws, 1, tmp_path, with_outlast)["logs"] if "drawn" in line]
+    assert drawn == [*range(12)]
+    assert "advances the iterator" in str(differences)
+
+
 def test_a_list_of_rank_0_is_named_if_an_epoch_reduces_a_value(tmp_path: Path, differences: set[str]) -> None:
     class Reduces(PROGRAMS["StacksLists"]):
         def on_train_epoch_end(self) -> None:
