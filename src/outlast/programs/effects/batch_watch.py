@@ -36,12 +36,14 @@ class BatchScope(Scope):
     """What is compared after every batch: of libraries' objects, only those that hold plain values, such as meters."""
 
     def kind_in_library(self, value: Any) -> Kind:
+        if type(value).__module__.startswith(_SKIPPED_PACKAGES):
+            return Kind.OPAQUE
+        if isinstance(value, Iterator):  # such as a second loader's, which may have workers
+            return Kind.ITERATOR
         held = attributes(value).values()
         is_plain = all(kind_of_class(type(v)) or callable(v) or dataclasses.is_dataclass(type(v)) for v in held)
         is_small = is_plain or hasattr(type(value), "state_dict") or isinstance(value, Mapping) or callable(value)
-        is_compared = is_small or isinstance(value, Iterator)  # such as a second loader's
-        is_skipped = type(value).__module__.startswith(_SKIPPED_PACKAGES) or not is_compared
-        return Kind.OPAQUE if is_skipped or holds_resource(value) else super().kind_in_library(value)
+        return super().kind_in_library(value) if is_small and not holds_resource(value) else Kind.OPAQUE
 
 
 class BatchWatch(Watch):

@@ -225,23 +225,32 @@ def test_a_ranks_own_attribute_is_named_if_the_loss_reads_it(is_read: bool, tmp_
 
 
 weights = iter(())
+NUMBERS = {
+    "range": range(100),
+    "loader": DataLoader(range(100)),
+    "workers": DataLoader(range(100), num_workers=1, multiprocessing_context="fork"),
+}
 
 
+@pytest.mark.parametrize("source", NUMBERS)
 @pytest.mark.parametrize("is_global", [True, False])
-def test_a_hook_that_advances_an_iterator_is_not_repeated(is_global: bool, tmp_path: Path, differences: Any) -> None:
+def test_a_hook_that_advances_an_iterator_is_not_repeated(
+    is_global: bool, source: str, tmp_path: Path, differences: set[str]
+) -> None:
     global weights
 
     class Draws(Plain):
-        def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
-            weight = next(weights if is_global else self.weights)
-            self.log("weighted", weight * batch[0].std(), sync_dist=True)
-            self.log("drawn", float(weight))
-
         def setup(self, stage: str) -> None:
-            self.weights = iter(range(100))
+            self.weights = iter(NUMBERS[source])
 
-    weights = iter(range(100))
+        def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
+            weight = float(next(weights if is_global else self.weights))
+            self.log("weighted", weight * batch[0].std(), sync_dist=True)
+            self.log("drawn", weight)
+
+    weights = iter(NUMBERS[source])
     drawn = [line["drawn"] for line in train(Draws, 1, tmp_path, with_outlast)["logs"] if "drawn" in line]
+    weights = iter(())  # which ends the worker
     assert drawn == [*range(12)]
     assert "advances the iterator" in str(differences)
 
