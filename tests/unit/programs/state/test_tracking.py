@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 import torch
 from cases import by_check
+from torch._dynamo.testing import CompileCounterWithBackend
+from torch.utils._pytree import tree_leaves
 from tracked_scripts import train, train_until
 
 import outlast
@@ -444,22 +446,43 @@ def test_what_a_compiled_or_mapped_model_computes_before_the_loop_keeps_its_firs
     assert train(tmp_path / "inside", lines | {"entered": derived}) == expected
 
 
-@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
-def test_a_tensor_into_which_a_compiled_function_writes_a_derived_value_is_derived(mode):
-    @torch.compile(backend="aot_eager")
-    def accumulate(total, weight, data):
-        total.add_(weight * data)
+def adds_in_place(total, weight, data):
+    total.add_(weight * data)
+    return total
 
-    weight, data = torch.ones(3), torch.ones(3)
-    derived = DerivedTensors()
-    derived.start([weight])
-    try:
-        with mode():
-            total = torch.zeros(3)
-            accumulate(total, weight, data)
-    finally:
-        derived.stop()
-    assert total in derived and data not in derived
+
+def replaces_data(total, weight, data):
+    total.data = weight * data
+    return total
+
+
+def masks(total, weight, data):
+    return (weight * data)[data > 0].mean() + 1  # which breaks the graph
+
+
+def returns_a_view(total, weight, data):
+    return weight * data, data[1:]
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+@pytest.mark.parametrize("function", [adds_in_place, replaces_data, masks, returns_a_view])
+def test_a_compiled_function_derives_the_same_tensors_as_in_eager_mode(function, mode):
+    def follow(function):
+        weight, data = torch.ones(3), torch.ones(3)
+        derived = DerivedTensors()
+        derived.start([weight])
+        try:
+            with mode():
+                results = function(torch.zeros(3), weight, data)
+        finally:
+            derived.stop()
+        return [value in derived for value in (data, *tree_leaves(results))]
+
+    torch.compiler.reset()
+    counter = CompileCounterWithBackend("aot_eager")
+    found = follow(torch.compile(function, backend=counter))
+    assert found == follow(function) and found[:2] == [False, True]
+    assert counter.frame_count > 0
 
 
 def test_data_and_copies_of_frozen_weights_that_are_made_inside_the_run_are_not_stored(tmp_path, capsys):

@@ -9,7 +9,7 @@ of these.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import partial
 from typing import Any, ClassVar
 from weakref import WeakValueDictionary
@@ -45,6 +45,7 @@ class DerivedTensors(overrides.TorchFunctionMode):
         """Begin to follow the values of some tensors, in this thread."""
         self._add(sources)
         self._patches.enter_context(patched_when_imported("torch._dynamo.output_graph", _wrapping_graphs))
+        self._patches.enter_context(patched_when_imported("torch._dynamo.eval_frame", _skipping_frames))
         self._patches.enter_context(replaced(DerivedTensors, "_active", self))
         overrides._push_mode(self)
 
@@ -77,11 +78,15 @@ class DerivedTensors(overrides.TorchFunctionMode):
         if active is None or not any(map(active.__contains__, inputs)):
             return graph(*args)
         versions = [_version(value) for value in inputs]
+        storages = {storage for storage in map(_storage, inputs) if storage is not None}
         results = graph(*args)
-        active._add(_tensors([results]))
         for value, version in zip(inputs, versions, strict=True):
-            if version is None or version != _version(value):
+            storage = _storage(value)
+            has_new_data = storage is not None and storage not in storages  # after an assignment to `data`
+            if has_new_data or version is None or version != _version(value):
                 active._add([value])
+        # A view of an input is derived only if that input is.
+        active._add(value for value in _tensors([results]) if _storage(value) not in storages)
         return results
 
     def _add(self, values: Iterable[Any]) -> None:
@@ -98,13 +103,24 @@ class DerivedTensors(overrides.TorchFunctionMode):
 
 
 def _wrapping_graphs(output_graph: Any) -> AbstractContextManager[None]:
-    """Return a context manager in which Dynamo's new graphs report their calls, given its module that compiles them."""
+    """Return a context manager in which the graphs that Dynamo compiles report their calls."""
     compile_graph = output_graph.OutputGraph.call_user_compiler
 
     def compile_and_wrap(*args: Any, **kwargs: Any) -> Callable[..., Any]:
         return partial(DerivedTensors._call_graph, compile_graph(*args, **kwargs))
 
     return replaced(output_graph.OutputGraph, "call_user_compiler", compile_and_wrap)
+
+
+def _skipping_frames(eval_frame: Any) -> AbstractContextManager[None]:
+    """Have the mode run as Python for an operation at a graph break. Dynamo would compile it, and it would do nothing.
+
+    The context manager has nothing to undo, because this concerns only the mode's own code.
+    """
+    skip = eval_frame.FrameAction.SKIP
+    code = DerivedTensors.__torch_function__.__code__
+    eval_frame.set_code_exec_strategy(code, eval_frame.FrameExecStrategy(skip, skip))  # and whatever it calls
+    return nullcontext()
 
 
 def _inputs(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[Any]:
@@ -121,7 +137,7 @@ def _tensors(values: Iterable[Any]) -> Iterator[Any]:
 
 
 def _version(value: Any) -> int | None:
-    """Return the number of in-place writes to a value, or None if PyTorch doesn't count them, as in inference mode."""
+    """Return the number of in-place writes to a value, or None if they aren't counted, as for an inference tensor."""
     with torch._C.DisableTorchFunction():
         return value._version if isinstance(value, Tensor) and not value.is_inference() else None
 
