@@ -36,10 +36,10 @@ class BatchScope(Scope):
     """What is compared after every batch: of libraries' objects, only those that hold plain values, such as meters."""
 
     def kind_in_library(self, value: Any) -> Kind:
-        if type(value).__module__.startswith(_SKIPPED_PACKAGES):
-            return Kind.OPAQUE
         if isinstance(value, Iterator):  # such as a second loader's, which may have workers
             return Kind.ITERATOR
+        if type(value).__module__.startswith(_SKIPPED_PACKAGES):
+            return Kind.OPAQUE
         held = attributes(value).values()
         is_plain = all(kind_of_class(type(v)) or callable(v) or dataclasses.is_dataclass(type(v)) for v in held)
         is_small = is_plain or hasattr(type(value), "state_dict") or isinstance(value, Mapping) or callable(value)

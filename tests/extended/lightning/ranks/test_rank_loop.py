@@ -16,6 +16,7 @@ from forked import FRAMEWORKS, OUTLAST
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import LearningRateFinder
 from lightning.pytorch.tuner import Tuner
+from lightning.pytorch.utilities import CombinedLoader
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from lightning_programs import Plain, Rows, RowStream
 from lightning_ranks import BATCH_HOOKS, PROGRAMS, DropsBatches, train, train_case
@@ -24,6 +25,7 @@ from paths import PROGRAMS_DIR, ROOT
 from shared_session import shared_directory
 from torch._dynamo import convert_frame
 from torch.distributed import all_gather, get_rank
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 
 from outlast.errors import EXIT_OK, EXIT_STOPPED
@@ -229,6 +231,7 @@ NUMBERS = {
     "range": range(100),
     "loader": DataLoader(range(100)),
     "workers": DataLoader(range(100), num_workers=1, multiprocessing_context="fork"),
+    "combined": CombinedLoader([range(100)]),
 }
 
 
@@ -244,7 +247,7 @@ def test_a_hook_that_advances_an_iterator_is_not_repeated(
             self.weights = iter(NUMBERS[source])
 
         def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
-            weight = float(next(weights if is_global else self.weights))
+            weight = float(tree_leaves(next(weights if is_global else self.weights))[0])
             self.log("weighted", weight * batch[0].std(), sync_dist=True)
             self.log("drawn", weight)
 
