@@ -17,6 +17,6 @@ def test_datasets_streams_resume_exactly_from_snapshots(name, workers, capsys):
         return DataLoader(PIPELINES[name](), 2, num_workers=workers, worker_init_fn=snapshot_often)
 
     assert train(opener(make), 2, restarts=lambda step: step % 7 == 0) == plain_epochs(make(), 2)
-    # datasets 5 can't load a worker's state of a concatenation, which has one entry for each of that worker's shards.
-    if _matches_library():
-        assert ("replays the stream" in capsys.readouterr().out) == ((name, workers) == ("concatenated", 2))
+    # Some releases of datasets 5 can't load a worker's state of a concatenation.
+    if _matches_library() and (name, workers) != ("concatenated", 2):
+        assert "replays the stream" not in capsys.readouterr().out

@@ -47,6 +47,10 @@ def add_noise(rng, row):
     return {"x": row["x"] + rng.random()}
 
 
+def is_kept(row):
+    return row["x"] % 3
+
+
 def with_own_generator():
     return arrow().map(partial(add_noise, np.random.default_rng(0)))
 
@@ -57,7 +61,7 @@ PIPELINES = {
     "generated, shuffled": lambda: generated().shuffle(seed=1, buffer_size=9),
     "shuffled, packed": lambda: arrow(300).shuffle(seed=1, buffer_size=8).map(pack, batched=True, batch_size=7),
     "packed, shuffled": lambda: arrow(300).map(pack, batched=True, batch_size=7).shuffle(seed=1, buffer_size=8),
-    "filtered": lambda: arrow(200).shuffle(seed=2, buffer_size=30).filter(lambda row: row["x"] % 3),
+    "filtered": lambda: arrow(200).shuffle(seed=2, buffer_size=30).filter(is_kept),
     "formatted": lambda: arrow().shuffle(seed=1, buffer_size=8).with_format("torch"),
     "one large buffer": lambda: arrow().shuffle(seed=1),
     "buffer of one": lambda: arrow().shuffle(seed=1, buffer_size=1),
