@@ -18,6 +18,8 @@ SCRIPT = PROGRAMS_DIR / "hf_trainer.py"
 EXAMPLE = ROOT / "examples/finetune/answers.py"
 HELD_STEPS = (0, 9, 18)
 """The steps after which a case waits for both groups: at its start, and after each of its two kills."""
+MEAN_LOSS_CASES = ("masked", "t5", "classified")
+"""The cases whose losses a launch adds up, as transformers does, while `survive` under plain `python` averages them."""
 ACCELERATE_PREAMBLE = """\
 import outlast
 import torch
@@ -66,7 +68,7 @@ class TrainerJobs:
 
         if "groups" not in args:
             command = [script]
-            if script == EXAMPLE:  # it doesn't call `survive`
+            if script == EXAMPLE or case in MEAN_LOSS_CASES:  # the example doesn't call `survive`
                 command = [*OUTLAST, "launch", script, "--groups=1", *EXACT, "--run-dir=run", "--"]
             code = self.run(directory / "alone", *command, *args)
             if code == EXIT_REFUSED or case == "late_leader":
