@@ -10,7 +10,6 @@ import pytest
 import torch
 from cases import by_check
 from torch._dynamo.testing import CompileCounterWithBackend
-from torch.utils._pytree import tree_leaves
 from tracked_scripts import train, train_until
 
 import outlast
@@ -448,40 +447,45 @@ def test_what_a_compiled_or_mapped_model_computes_before_the_loop_keeps_its_firs
 
 def adds_in_place(total, weight, data):
     total.add_(weight * data)
-    return total
+
+
+def adds_to_data(total, weight, data):
+    return total.data.add_(weight * data)
 
 
 def replaces_data(total, weight, data):
     total.data = weight * data
-    return total
 
 
 def masks(total, weight, data):
-    return (weight * data)[data > 0].mean() + 1  # which breaks the graph
+    total.add_((weight * data)[data > 0].mean() + 1)  # the mask breaks the graph
 
 
-def returns_a_view(total, weight, data):
-    return weight * data, data[1:]
-
-
-@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
-@pytest.mark.parametrize("function", [adds_in_place, replaces_data, masks, returns_a_view])
-def test_a_compiled_function_derives_the_same_tensors_as_in_eager_mode(function, mode):
-    def follow(function):
-        weight, data = torch.ones(3), torch.ones(3)
-        derived = DerivedTensors()
-        derived.start([weight])
-        try:
-            with mode():
-                results = function(torch.zeros(3), weight, data)
-        finally:
-            derived.stop()
-        return [value in derived for value in (data, *tree_leaves(results))]
-
+@pytest.mark.parametrize("backend", ["eager", "aot_eager"])
+@pytest.mark.parametrize(
+    ("function", "mode"),
+    [
+        (adds_in_place, torch.no_grad),
+        (adds_in_place, torch.inference_mode),
+        (adds_to_data, torch.no_grad),
+        (replaces_data, torch.no_grad),
+        (masks, torch.no_grad),
+    ],
+)
+def test_a_tensor_into_which_a_compiled_function_writes_a_derived_value_is_derived(function, backend, mode):
     torch.compiler.reset()
-    counter = CompileCounterWithBackend("aot_eager")
-    found = follow(torch.compile(function, backend=counter))
-    assert found == follow(function) and found[:2] == [False, True]
+    counter = CompileCounterWithBackend(backend)
+    compiled = torch.compile(function, backend=counter)
+    weight, data = torch.ones(3), torch.ones(3)
+    derived = DerivedTensors()
+    derived.start([weight])
+    try:
+        with mode():
+            total = torch.zeros(3)
+            compiled(total, weight, data)
+    finally:
+        derived.stop()
+    assert total in derived and data not in derived
     assert counter.frame_count > 0
 
 

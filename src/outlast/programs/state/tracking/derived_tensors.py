@@ -85,8 +85,7 @@ class DerivedTensors(overrides.TorchFunctionMode):
             has_new_data = storage is not None and storage not in storages  # after an assignment to `data`
             if has_new_data or version is None or version != _version(value):
                 active._add([value])
-        # A view of an input is derived only if that input is.
-        active._add(value for value in _tensors([results]) if _storage(value) not in storages)
+        active._add(_tensors([results]))  # even a view of an input, because a write through `data` may not be counted
         return results
 
     def _add(self, values: Iterable[Any]) -> None:
@@ -113,9 +112,10 @@ def _wrapping_graphs(output_graph: Any) -> AbstractContextManager[None]:
 
 
 def _skipping_frames(eval_frame: Any) -> AbstractContextManager[None]:
-    """Have the mode run as Python for an operation at a graph break. Dynamo would compile it, and it would do nothing.
+    """Have the mode run as Python for an operation at a graph break.
 
-    The context manager has nothing to undo, because this concerns only the mode's own code.
+    Otherwise Dynamo compiles `__torch_function__`, which follows nothing while `is_compiling()` is true. The context
+    manager has nothing to undo, because this concerns only the mode's own code.
     """
     skip = eval_frame.FrameAction.SKIP
     code = DerivedTensors.__torch_function__.__code__
@@ -138,8 +138,9 @@ def _tensors(values: Iterable[Any]) -> Iterator[Any]:
 
 def _version(value: Any) -> int | None:
     """Return the number of in-place writes to a value, or None if they aren't counted, as for an inference tensor."""
-    with torch._C.DisableTorchFunction():
-        return value._version if isinstance(value, Tensor) and not value.is_inference() else None
+    with torch._C.DisableTorchFunction(), suppress(AttributeError, RuntimeError):
+        return value._version
+    return None
 
 
 def _storage(value: Any) -> StorageWeakRef | None:
